@@ -31,6 +31,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex/cuts.proto",
             "pflex/relocation.proto",
             "pflex/process.proto",
+            "pflex/project_record.proto",
+            "pflex/projects.proto",
             "pflex/properties.proto",
             "pflex/refused.proto",
             "pflex/snapshots.proto",

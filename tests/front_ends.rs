@@ -11,3 +11,4 @@ mod library;
 mod nvme;
 mod powerflex;
 mod proxmox;
+mod sharing;

@@ -18,6 +18,7 @@ mod mgmt;
 mod node;
 mod nvme;
 mod pool;
+mod project;
 mod replication;
 mod settings;
 mod shared;
@@ -178,6 +179,9 @@ enum Command {
     Logout(auth::login::LogoutArgs),
     /// Show your user name and role.
     Whoami(auth::login::WhoamiArgs),
+    /// Manage projects: teams that see only their own volumes, within a quota.
+    #[command(after_help = "Example:\n  pflex project create shop --quota 20TiB")]
+    Project(Noun<project::Verb>),
     /// Manage users.
     #[command(after_help = "Example:\n  pflex user create alice --role operator")]
     User(Noun<auth::user::Verb>),
@@ -348,6 +352,7 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
             done(env(args.target.clone()).block_on(async |env| auth::login::logout(args, env).await))
         }
         Command::Whoami(args) => done(env(args.target).block_on(async |env| auth::login::whoami(env).await)),
+        Command::Project(args) => args.run(env, project::run),
         Command::User(args) => args.run(env, auth::user::run),
         Command::Key(args) => args.run(env, auth::api_key::run),
         Command::Health(args) => {

@@ -419,7 +419,8 @@ impl Host {
     fn enrol_through_own_mdm(&self, role: Role, address: &str, name: String, words: &[String]) -> Result<(), Failure> {
         let token = self.with_cluster(address, async |session| {
             let (kind, valid_ms) = (role.kind().into(), OWN_TOKEN_MS);
-            let request = CreateJoinTokenRequest { kind, name, valid_ms, ..CreateJoinTokenRequest::default() };
+            let request =
+                CreateJoinTokenRequest { kind, name, valid_ms, replace: true, ..CreateJoinTokenRequest::default() };
             mdm_write!(session, "create a join token", Joining.create_token(request))
         })?;
         self.installation.enrol(role, words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))
@@ -560,13 +561,20 @@ async fn create_pool(session: &Session) -> Result<(), Failure> {
 
 /// Without an argument the invitation stays out of the process list and the shell's history.
 fn read_invitation(given: Option<&str>) -> Result<String, Failure> {
+    use rustix::event::{PollFd, PollFlags, Timespec, poll};
     if given.is_some() || !io::stdin().is_terminal() {
         return read_text_file::secret(given.unwrap_or("-"));
     }
     eprint!("invitation: ");
-    let mut line = String::new();
-    io::stdin().read_line(&mut line).map_err(|error| Failure::io("read the invitation", error))?;
-    Ok(line.trim().to_owned())
+    let mut text = String::new();
+    // The lines of a wrapped invitation are pasted together, so the next one is there at once.
+    while io::stdin().read_line(&mut text).map_err(|error| Failure::io("read the invitation", error))? > 0 {
+        let (stdin, wait) = (io::stdin(), Timespec { tv_sec: 0, tv_nsec: 200_000_000 });
+        if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&wait)).unwrap_or(0) == 0 {
+            break;
+        }
+    }
+    Ok(text.trim().to_owned())
 }
 
 /// Derives the name of a server and a client from the first label of a host name.

@@ -18,6 +18,7 @@ pub(crate) mod volume_model;
 
 use std::{
     collections::BTreeMap,
+    io::Write as _,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     sync::Mutex,
@@ -120,6 +121,14 @@ impl Cluster {
         let stand_ins = Some(self.home().join("bin")).filter(|bin| bin.join("containers").exists());
         command.envs(stand_ins.map(|bin| ("PATH", bin))).envs(&self.environment).envs(environment.iter().copied());
         command.env("PFLEX_ATTACH_ROOT", self.attach_root()).stdin(Stdio::null()).output().expect("the binary runs")
+    }
+
+    pub(crate) fn with_stdin(&self, words: &str, stdin: &str) -> Output {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        command.args(words.split_whitespace()).env_clear().env("HOME", self.dir().parent().unwrap());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
+        child.wait_with_output().unwrap()
     }
 
     /// Runs a `pflex` command on the test cluster, asserts that it exits with `status`, and returns its stdout.

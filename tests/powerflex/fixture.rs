@@ -70,19 +70,25 @@ impl Gateway {
         (status, value)
     }
 
-    /// Calls the web console's own API, not the PowerFlex one, and returns the body whatever the status.
-    pub(crate) fn send_to_console(&self, key: &str, path: &str, body: Option<&Value>) -> Value {
-        let (url, bearer) = (format!("https://{}/api/v1/{path}", self.cluster.at(5000)), format!("Bearer {key}"));
+    /// Sends a GET, or a POST of JSON, to any route of the console, and returns the status and the body.
+    pub(crate) fn fetch(&self, authorization: &str, path: &str, body: Option<&Value>) -> (u16, String) {
+        let url = format!("https://{}{path}", self.cluster.at(5000));
         let answer = match body {
             Some(body) => self
                 .agent
                 .post(url)
-                .header("authorization", bearer)
+                .header("authorization", authorization)
                 .content_type("application/json")
                 .send(body.to_string()),
-            None => self.agent.get(url).header("authorization", bearer).call(),
+            None => self.agent.get(url).header("authorization", authorization).call(),
         };
-        serde_json::from_str(&answer.unwrap().body_mut().read_to_string().unwrap()).expect(path)
+        let mut answer = answer.unwrap();
+        (answer.status().as_u16(), String::from_utf8_lossy(&answer.body_mut().read_to_vec().unwrap()).into_owned())
+    }
+
+    /// Calls the web console's own API, not the PowerFlex one, and returns the body whatever the status.
+    pub(crate) fn send_to_console(&self, key: &str, path: &str, body: Option<&Value>) -> Value {
+        serde_json::from_str(&self.fetch(&format!("Bearer {key}"), &format!("/api/v1/{path}"), body).1).expect(path)
     }
 
     #[track_caller]

@@ -1,7 +1,7 @@
 //! The PowerFlex API of a real cluster: bad input, roles, faults and statistics. `scripts/test/test-powerflex.sh` runs
 //! the real clients, whose scripts are in this directory.
 
-mod fixture;
+pub(crate) mod fixture;
 mod migration;
 mod nvme;
 mod openapi;

@@ -7,6 +7,10 @@ use crate::{attach::host::Host, kit::stderr};
 
 fn run(file: &str) {
     let Some(host) = Host::start("--mdm 1 --sds 2 --sdc 2") else { return };
+    run_on(&host, file);
+}
+
+pub(crate) fn run_on(host: &Host, file: &str) {
     let mut perl = Command::new("perl");
     perl.arg("-T").arg(format!("{}/tests/proxmox/{file}", env!("CARGO_MANIFEST_DIR")));
     perl.arg(env!("CARGO_BIN_EXE_pflex")).arg(host.dir()).env_remove("XDG_CONFIG_HOME").env("HOME", host.home());

@@ -24,14 +24,6 @@ impl Cluster {
         child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
         child.wait_with_output().unwrap()
     }
-
-    fn with_stdin(&self, words: &str, stdin: &str) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_pflex"));
-        command.args(words.split_whitespace()).env_clear().env("HOME", self.dir().parent().unwrap());
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
-        child.wait_with_output().unwrap()
-    }
 }
 
 #[test]

@@ -7,4 +7,5 @@ mod host_disks;
 mod hosts;
 mod io_tokens;
 mod per_io_tokens;
+mod project_clients;
 mod three_hosts;

@@ -4,7 +4,9 @@
 //! are its methods. `examples/handover.rs` shows both.
 
 mod call;
+mod events;
 pub mod grace;
+pub mod keys;
 pub mod mapping;
 pub mod pg;
 pub mod pool;

@@ -104,7 +104,8 @@ pub fn sdc(sdc: &Sdc) -> pb::Sdc {
         identifiers: host.identifiers,
         networks: host.networks.clone(),
     });
-    pb::Sdc { id: sdc.id.get(), name: sdc.name.clone(), addresses, approved: sdc.approved, nvme, namespaces, host }
+    let (name, project) = (sdc.name.clone(), sdc.project.clone());
+    pb::Sdc { id: sdc.id.get(), name, addresses, approved: sdc.approved, nvme, namespaces, host, project }
 }
 
 pub fn pg(pg: &Pg) -> pb::Pg {
@@ -199,6 +200,7 @@ pub fn volume<'a>(
         allocated_bytes: None,
         reclaimable_bytes: None,
         revocations: Vec::new(),
+        project: volume.project.clone(),
     }
 }
 
@@ -228,6 +230,7 @@ pub fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
         last_volume_id: last_volume.map(VolumeId::get),
         unaccounted_volumes: unaccounted.unwrap_or_default().iter().map(volume_ids).collect(),
         trees: state.snapshots().all_trees().map(VolumeTree::to_message).collect(),
+        projects: Some(pb::ProjectList { projects: state.projects().all().cloned().collect() }),
     }
 }
 
@@ -248,6 +251,7 @@ pub fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             // object kind.
             MapChange::Removed(ObjectRef::Tree(id)) => update.removed_tree_ids.push(id.get()),
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
+            MapChange::Projects(all) => update.projects = Some(pb::ProjectList { projects: all.clone() }),
             MapChange::RecoveryEnded => update.recovery_ended = true,
             // Metadata was recovered from a server's catalog. No update is needed: the map feed makes its watchers
             // fetch the full map again.

@@ -1,4 +1,4 @@
-//! Deliberate bugs, with which `tests/faults/chaos.rs` of the root package shows that the chaos run's checker finds them.
+//! Deliberate bugs, with which the tests of the root package show that their checkers find them.
 //!
 //! Compiled only with the `planted-bugs` feature, which only dev-dependencies enable. A bug is active only while the
 //! environment variable `PLANTED_MDM_BUG` names it.
@@ -21,4 +21,14 @@ pub(crate) fn forgets_outcome(state: &State, outcome: &Outcome) -> bool {
 /// `tcp-probe`: a member counts as up unless its Raft port refuses connections.
 pub fn trusts_open_ports() -> bool {
     *ACTIVE == "tcp-probe"
+}
+
+/// `unconfined-commands`: the state machine lets a project's credential change anything.
+pub(crate) fn trusts_projects() -> bool {
+    *ACTIVE == "unconfined-commands"
+}
+
+/// `unconfined-lists`: a project's credential sees the objects of all projects.
+pub fn shows_all_projects() -> bool {
+    *ACTIVE == "unconfined-lists"
 }

@@ -15,7 +15,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     ids::ClusterId,
-    pb::{AuditTokensRequest, ClusterStatusRequest, ComponentKind},
+    pb::{AuditTokensRequest, ClusterStatusRequest, ComponentKind, ListRequest},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -62,6 +62,23 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
+    /// Returns what a project's `caller` sees: no alerts, and only what the MDM lists for it. The statistics and the
+    /// map stay whole, because pages look them up by the ids of listed objects.
+    pub(crate) async fn for_project(&self, caller: &Caller) -> Result<Self, MdmError> {
+        let all = ListRequest::default;
+        let (status, domains, pools, clients) = tokio::try_join!(
+            async { mdm_read!(caller, Cluster.status(ClusterStatusRequest::default())) },
+            async { mdm_read!(caller, Admin.list_domains(all())) },
+            async { mdm_read!(caller, Admin.list_pools(all())) },
+            async { mdm_read!(caller, Admin.list_sdcs(all())) },
+        )?;
+        let (map, taken_at_ms) =
+            (self.poll.as_ref().map(|poll| poll.map.clone()).unwrap_or_default(), formatting::now_ms());
+        let (domains, pools, clients) = (domains.domains, pools.pools, clients.sdcs);
+        let poll = ClusterPoll { status, domains, pools, clients, map, taken_at_ms, ..ClusterPoll::default() };
+        Ok(Self { poll: Some(Arc::new(poll)), polled_at_ms: taken_at_ms, stats: self.stats.clone(), ..Self::default() })
+    }
+
     /// Returns how long the cluster has been unresponsive; `None` if it answers or an election could explain the gap.
     pub(crate) fn unresponsive_ms(&self, now_ms: u64) -> Option<u64> {
         let silent_ms = self.unresponsive.as_ref().map(|(since_ms, _)| now_ms.saturating_sub(*since_ms));

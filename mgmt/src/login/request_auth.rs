@@ -12,8 +12,8 @@ use tokio::sync::OwnedRwLockReadGuard;
 
 use super::session::{Session, Tokens};
 use crate::{
-    cluster::{Caller, explain, is_logged_out},
-    web::{App, TcpPeer, rest_api_handlers::error_response},
+    cluster::{Caller, ClusterView, explain, is_logged_out},
+    web::{Action, App, List, TcpPeer, projects, rest_api_handlers::error_response},
 };
 
 /// HTTP header that marks a page's automatic refresh, which does not reset the session's idle timeout.
@@ -24,6 +24,8 @@ pub(crate) struct Viewer {
     pub(crate) name: String,
     pub(crate) role: UserRole,
     pub(crate) caller: Caller,
+    /// Set if the user is confined to a project.
+    pub(crate) project: Option<Confinement>,
     /// The user's browser session; `None` for an API client, which needs no CSRF protection.
     pub(crate) session: Option<Arc<Session>>,
     /// Set for a page's automatic refresh, which must not consume the one-time notice with the last action's result.
@@ -31,9 +33,37 @@ pub(crate) struct Viewer {
     _token_guard: Option<OwnedRwLockReadGuard<Tokens>>,
 }
 
+/// The project that a user is confined to.
+pub(crate) struct Confinement {
+    pub(crate) name: String,
+    view: Arc<ClusterView>,
+}
+
 impl Viewer {
     pub(crate) fn has_role(&self, role: UserRole) -> bool {
         self.role >= role
+    }
+
+    pub(crate) fn may_view(&self, list: List) -> bool {
+        self.has_role(list.role()) && (self.project.is_none() || projects::shows(list))
+    }
+
+    pub(crate) fn may_perform(&self, action: &Action) -> bool {
+        self.has_role(action.role) && (self.project.is_none() || projects::offers(action))
+    }
+
+    /// Returns the console's latest view of the cluster, or what the user's project sees of it. Pages use no other.
+    pub(crate) fn view(&self, app: &App) -> Arc<ClusterView> {
+        self.project.as_ref().map_or_else(|| app.monitor.view(), |project| Arc::clone(&project.view))
+    }
+
+    /// Confines the user to `project`, unless that is empty.
+    async fn confined(self, project: &str, app: &App) -> Result<Self, String> {
+        if project.is_empty() {
+            return Ok(self);
+        }
+        let view = app.monitor.view().for_project(&self.caller).await.map_err(|error| explain(&error))?;
+        Ok(Self { project: Some(Confinement { name: project.to_owned(), view: Arc::new(view) }), ..self })
     }
 
     pub(crate) fn csrf(&self) -> &str {
@@ -61,6 +91,7 @@ impl Viewer {
                     name: session.user.clone(),
                     role: session.role,
                     caller,
+                    project: None,
                     session: Some(Arc::clone(&session)),
                     is_live: !is_activity,
                     _token_guard: Some(used),
@@ -68,7 +99,7 @@ impl Viewer {
                 if renewed {
                     app.sessions.persist(&session).await;
                 }
-                Ok(Some(viewer))
+                viewer.confined(&session.project, app).await.map(Some)
             }
             Err(error) if is_logged_out(&error) => {
                 app.sessions.logout(&session).await;
@@ -84,10 +115,11 @@ impl Viewer {
         api_client.caller().learn_members(&app.mdm).await;
         let is_unresponsive = app.monitor.view().unresponsive.is_some();
         let who = api_client.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
-        Ok(who.map(|(name, role)| {
-            let caller = api_client.caller();
-            Self { name, role, caller, session: None, is_live: false, _token_guard: None }
-        }))
+        let Some(who) = who else { return Ok(None) };
+        let (role, caller) = (who.role(), api_client.caller());
+        let viewer =
+            Self { name: who.name, role, caller, project: None, session: None, is_live: false, _token_guard: None };
+        viewer.confined(&who.project, app).await.map(Some)
     }
 }
 
@@ -105,7 +137,11 @@ impl FromRequestParts<Arc<App>> for Viewer {
         match found {
             Ok(Some(viewer)) => {
                 TcpPeer::mark_authenticated(&parts.extensions);
-                Ok(viewer)
+                viewer
+                    .project
+                    .as_ref()
+                    .and_then(|project| projects::refusal(parts, &project.name))
+                    .map_or(Ok(viewer), Err)
             }
             Ok(None) if is_api_request => Err(error_response(
                 StatusCode::UNAUTHORIZED,

@@ -57,6 +57,8 @@ pub(crate) struct Session {
     pub(crate) hash: [u8; 32],
     pub(crate) user: String,
     pub(crate) role: UserRole,
+    /// The project that the user is confined to; empty for the whole cluster.
+    pub(crate) project: String,
     /// When the cluster was last asked whether the session is still valid; `None` if not since the console started.
     last_checked: tokio::sync::Mutex<Option<Instant>>,
     pub(crate) csrf: String,
@@ -72,7 +74,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// Restores a console session from its database row. Returns `None` if the stored access token is corrupt.
-    pub(crate) async fn new(row: SessionRow, mdm: MdmClient) -> Option<Self> {
+    pub(crate) async fn new(row: SessionRow, project: String, mdm: MdmClient) -> Option<Self> {
         let access: Bearer = row.access_token.parse().ok()?;
         let caller = Caller::for_user(mdm, &access).await;
         let tokens = Tokens { access, access_until_ms: row.access_until_ms, refresh: row.refresh_token };
@@ -80,6 +82,7 @@ impl Session {
             hash: row.hash,
             user: row.user,
             role: UserRole::try_from(row.role).unwrap_or(UserRole::Monitor),
+            project,
             last_checked: tokio::sync::Mutex::default(),
             csrf: row.csrf,
             tokens: Arc::new(RwLock::new(tokens)),
@@ -115,7 +118,7 @@ impl Session {
         match mdm_read!(self.caller.clone().with_deadline(WHO_AM_I_TIMEOUT), Users.who_am_i(WhoAmIRequest {})) {
             // The MDM treats an invalid access token as an anonymous caller without a role, so comparing roles detects
             // that too.
-            Ok(who) if who.role() != self.role => return false,
+            Ok(who) if who.role() != self.role || who.project != self.project => return false,
             Err(error) if is_logged_out(&error) => return false,
             Ok(_) => {}
             Err(error) => tracing::debug!(

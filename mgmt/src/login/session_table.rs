@@ -13,7 +13,7 @@ use pflex_admin::mdm_read;
 use pflex_common::mdm::{MdmClient, MdmError};
 use pflex_proto::{
     auth::bearer::Bearer,
-    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIRequest},
+    pb::{LoginRequest, LogoutRequest, UserRole, WhoAmIReply, WhoAmIRequest},
 };
 use rand::RngExt as _;
 use ring::digest::{SHA256, digest};
@@ -67,19 +67,19 @@ pub(crate) enum LoginError {
 pub(crate) struct ApiClient {
     caller: Caller,
     /// The API client's user name and role, as last confirmed by the cluster.
-    identity: Arc<Mutex<Option<(String, UserRole)>>>,
+    identity: Arc<Mutex<Option<WhoAmIReply>>>,
 }
 
 impl ApiClient {
     /// Returns the API client's user and role, or `None` if the cluster rejects its bearer token. While the cluster is
     /// unresponsive, returns the last known identity so that the outage can be inspected.
-    pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<(String, UserRole)>, MdmError> {
+    pub(crate) async fn identify(&self, is_unresponsive: bool) -> Result<Option<WhoAmIReply>, MdmError> {
         let before = self.identity().clone();
         let short_deadline_caller = self.caller.clone().with_deadline(UNRESPONSIVE_TIMEOUT);
         let caller = if is_unresponsive && before.is_some() { &short_deadline_caller } else { &self.caller };
         let now = match mdm_read!(caller, Users.who_am_i(WhoAmIRequest {})) {
             Ok(who) if who.role() == UserRole::Unspecified => None,
-            Ok(who) => Some((who.name.clone(), who.role())),
+            Ok(who) => Some(who),
             Err(error) if is_logged_out(&error) => None,
             Err(MdmError::NoLeader { .. } | MdmError::Unknown { .. }) if before.is_some() => before,
             Err(error) => return Err(error),
@@ -92,7 +92,7 @@ impl ApiClient {
         self.caller.clone()
     }
 
-    fn identity(&self) -> std::sync::MutexGuard<'_, Option<(String, UserRole)>> {
+    fn identity(&self) -> std::sync::MutexGuard<'_, Option<WhoAmIReply>> {
         self.identity.lock().expect("no code panics while it holds this lock")
     }
 }
@@ -122,7 +122,7 @@ impl Sessions {
         let sessions =
             Self { open: Mutex::default(), api_clients: Mutex::default(), logins, store, name, mdm, idle_timeout };
         for row in rows {
-            if let Some(session) = Session::new(row, sessions.client()).await {
+            if let Some(session) = Session::new(row, String::new(), sessions.client()).await {
                 sessions.lock_sessions().insert(session.hash, Arc::new(session));
             }
         }
@@ -155,9 +155,11 @@ impl Sessions {
             refresh_token: tokens.refresh,
             seen_at_ms: now_ms,
         };
-        self.store.put_session(row.clone()).await?;
+        if reply.project.is_empty() {
+            self.store.put_session(row.clone()).await?;
+        }
         let ended = self.evict_idle(now_ms);
-        if let Some(session) = Session::new(row, self.client()).await {
+        if let Some(session) = Session::new(row, reply.project, self.client()).await {
             self.lock_sessions().insert(session.hash, Arc::new(session));
         }
         for session in ended {
@@ -190,7 +192,11 @@ impl Sessions {
     }
 
     /// Stores a session in the console's database. If that fails, the session still works until the console stops.
+    /// A project's session is never stored: a console of release 0.5.0 would load it without its confinement.
     pub(crate) async fn persist(&self, session: &Session) {
+        if !session.project.is_empty() {
+            return;
+        }
         if let Err(error) = self.store.put_session(session.row().await).await {
             tracing::error!(
                 "cannot store a login session in the console's database: {error}: {:?}",

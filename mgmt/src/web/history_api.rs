@@ -71,7 +71,7 @@ pub(super) async fn find_object(
         let volume = volumes.iter().find(|volume| volume.name == name);
         return Ok(volume.map(|volume| (Object::Volume(volume.id), volume.created_at_ms)));
     }
-    let poll = app.monitor.view().poll.clone().unwrap_or_default();
+    let poll = viewer.view(app).poll.clone().unwrap_or_default();
     let mut pools = poll.pools.iter().filter_map(|row| row.pool.as_ref());
     let mut servers = poll.servers.iter().filter_map(|row| row.sds.as_ref());
     let mut devices = poll.servers.iter().flat_map(|row| &row.devices);

@@ -14,6 +14,7 @@ mod live_updates;
 mod login;
 mod openapi;
 pub(crate) mod page;
+pub(crate) mod projects;
 pub(crate) mod rest_api_handlers;
 mod support_bundle;
 pub(crate) mod unknown_field_warnings;
@@ -38,9 +39,10 @@ use crate::{
     powerflex_api::{self, Gateway},
     store::Store,
 };
+pub(crate) use action::Action;
 pub(crate) use headers_and_conn_limits::{Connections, RemoteClient, TcpPeer};
 pub(crate) use health_and_metrics::health;
-use lists::List;
+pub(crate) use lists::List;
 pub(crate) use lists::offsite::Catalog;
 pub(crate) use live_updates::MAX_STREAMS;
 
@@ -102,6 +104,7 @@ struct Routes {
 impl Routes {
     fn route(mut self, address: &str, to: MethodRouter<Arc<App>>) -> Self {
         self.paths.push(address.to_owned());
+        let to = to.layer(axum::Extension(projects::Route(address.into())));
         Self { router: self.router.route(address, to), ..self }
     }
 }

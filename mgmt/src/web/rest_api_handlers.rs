@@ -52,7 +52,9 @@ pub(super) async fn list(
     query: Result<Query<table::Query>, QueryRejection>,
 ) -> Response {
     match query {
-        Ok(Query(query)) => table_response(Collection::List(list), list.table(&app, &viewer, "").await, &query),
+        Ok(Query(query)) => {
+            table_response(Collection::List(list), list.searched_table(&app, &viewer, &query).await, &query)
+        }
         Err(error) => error_response(error.status(), &error.body_text()),
     }
 }
@@ -132,8 +134,8 @@ fn table_response(collection: Collection, table: Result<table::Table, MdmError>,
 }
 
 /// Returns the cluster's health as JSON, as shown on the overview page.
-pub(super) async fn status(State(app): State<Arc<App>>, _: Viewer) -> Response {
-    let view = app.monitor.view();
+pub(super) async fn status(State(app): State<Arc<App>>, viewer: Viewer) -> Response {
+    let view = viewer.view(&app);
     let Some(poll) = &view.poll else {
         return error_response(StatusCode::SERVICE_UNAVAILABLE, "the cluster has not answered yet");
     };

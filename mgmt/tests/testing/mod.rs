@@ -103,6 +103,7 @@ impl FakeUsers {
             refresh_token,
             session_ms: 1 << 30,
             user: user.into(),
+            project: String::new(),
             role: role.into(),
         }
     }
@@ -146,7 +147,7 @@ macro_rules! not_here {
                 let tokens = self.tokens.lock().unwrap();
                 let known = tokens.get(header.trim_start_matches("Bearer ")).cloned();
                 let (name, role) = known.unwrap_or_else(|| ("stranger".to_owned(), UserRole::Unspecified));
-                Ok(Response::new(WhoAmIReply { name, role: role.into(), access_ms: 1, open: false }))
+                Ok(Response::new(WhoAmIReply { name, role: role.into(), access_ms: 1, open: false, project: String::new() }))
             }
             $(async fn $method(&self, _: Request<$request>) -> Result<Response<$reply>, Status> {
                 Err(Status::unimplemented("not in this test"))

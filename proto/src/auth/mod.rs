@@ -3,4 +3,5 @@
 pub mod bearer;
 pub mod io_token;
 pub mod join_token;
+pub mod project_methods;
 pub mod roles;

@@ -10,6 +10,8 @@ use super::user::{RoleArg, role_name};
 use crate::{
     cli::{
         CommandEnv,
+        help::name_completion::NameKind,
+        project,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
@@ -31,12 +33,18 @@ pub(crate) enum Verb {
     )]
     Create {
         name: String,
-        /// The key's role; it never exceeds the role of its creator.
+        /// The key's role; unless it is shared, it never exceeds the present role of its creator.
         #[arg(long, value_enum, default_value = "monitor")]
         role: RoleArg,
         /// How long the key is valid, like 12h or 90d [default: until it is deleted].
         #[arg(long, value_parser = parse_duration, value_name = "TIME")]
         valid: Option<Duration>,
+        /// The key belongs to no user, so it outlives your role and your account. For platforms and other services.
+        #[arg(long)]
+        shared: bool,
+        /// Confine the key to a project. Implies --shared.
+        #[arg(long, add = NameKind::Projects.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        project: Option<String>,
         /// Succeed if a key with this name already exists. That key cannot be printed again.
         #[arg(long)]
         if_not_exists: bool,
@@ -60,13 +68,22 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let fresh = Freshness::Linearizable;
     match verb {
-        Verb::Create { name, role, valid, if_not_exists } => {
+        Verb::Create { name, role, valid, shared, project, if_not_exists } => {
             if if_not_exists && let Some(key) = rows(&session, fresh).await?.iter().find(|key| key.name == name) {
                 return env.print(&Document::One(record(key)));
             }
+            if shared || project.is_some() {
+                project::require_support(&session).await?;
+            }
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
-            let request =
-                CreateKeyRequest { request: None, name: name.clone(), role: role.to_proto().into(), valid_ms };
+            let request = CreateKeyRequest {
+                request: None,
+                name: name.clone(),
+                role: role.to_proto().into(),
+                valid_ms,
+                shared,
+                project: project.unwrap_or_default(),
+            };
             let key = mdm_write!(session, &format!("create API key {name}"), Users.create_key(request))?.key;
             // `-o name` prints only the API key, for use in a shell variable.
             env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
@@ -110,5 +127,7 @@ fn record(key: &KeyRow) -> Record {
         .column("user", "CREATED BY", &key.user)
         .column("valid", "VALID FOR", left)
         .hidden("valid_ms", key.valid_ms)
+        .wide("shared", "SHARED", key.shared)
+        .project(&key.project)
         .wide("created_at", "CREATED", Value::Time(key.created_at_ms))
 }

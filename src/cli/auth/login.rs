@@ -87,13 +87,16 @@ pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let reply =
         mdm_read!(session, "look up the current user", Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {}))?;
-    let WhoAmIReply { name, role, access_ms, open } = reply;
+    let WhoAmIReply { name, role, access_ms, open, project } = reply;
     env.print(&Document::One(
         Record::new(&name)
             .column("name", "NAME", &name)
             .column("role", "ROLE", role_name(role))
             .column("cluster_open", "CLUSTER OPEN", open)
-            .hidden("access_ms", access_ms),
+            .hidden("access_ms", access_ms)
+            .shown_if(!project.is_empty(), |record| {
+                record.column("project", "PROJECT", crate::cli::project::cell(&project))
+            }),
     ))?;
     // The call needs no credential, so the MDM answers it even for a refused one.
     if role == i32::from(UserRole::Unspecified) && saved_logins::given_key().is_some() {

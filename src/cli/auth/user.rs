@@ -1,7 +1,7 @@
 //! `pflex user`: manages users and their roles.
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{keys::UserChange, mdm_read, mdm_write};
 use pflex_proto::{
     auth::roles::Role,
     pb::{ChangeUserRequest, CreateUserRequest, DeleteUserRequest, ListUsersRequest, UserRole, UserRow, WhoAmIRequest},
@@ -10,6 +10,8 @@ use pflex_proto::{
 use crate::{
     cli::{
         CommandEnv,
+        help::name_completion::NameKind,
+        project,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
@@ -50,6 +52,9 @@ pub(crate) enum Verb {
         /// The user's role.
         #[arg(long, value_enum, default_value = "monitor")]
         role: RoleArg,
+        /// Confine the user to a project.
+        #[arg(long, add = NameKind::Projects.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        project: Option<String>,
         #[command(flatten)]
         password: PasswordArgs,
         /// Succeed without changes if the user already exists.
@@ -69,7 +74,8 @@ pub(crate) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Change a user's role, or disable the user. Ends the user's logins.
+    /// Change a user's role or project, or disable the user. Ends the user's logins, and names the keys that it
+    /// affects.
     #[command(after_help = "Examples:\n  pflex user set alice --role admin\n  pflex user set bob --disabled true")]
     Set {
         name: String,
@@ -79,6 +85,9 @@ pub(crate) enum Verb {
         /// Whether the user's password and API keys are rejected.
         #[arg(long, value_name = "BOOL")]
         disabled: Option<bool>,
+        /// The project that the user is confined to; '' for the whole cluster.
+        #[arg(long, add = NameKind::Projects.candidates())]
+        project: Option<String>,
     },
     /// Change your password or, as an administrator, any user's. Ends the user's logins.
     #[command(after_help = "Example:\n  pflex user passwd alice")]
@@ -100,12 +109,21 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let fresh = Freshness::Linearizable;
     match verb {
-        Verb::Create { name, role, password, if_not_exists } => {
+        Verb::Create { name, role, project, password, if_not_exists } => {
             let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
             if !exists {
+                if project.is_some() {
+                    project::require_support(&session).await?;
+                }
                 let password = password.read_new(&name)?;
                 let role = role.to_proto().into();
-                let request = CreateUserRequest { request: None, name: name.clone(), password, role };
+                let request = CreateUserRequest {
+                    request: None,
+                    name: name.clone(),
+                    password,
+                    role,
+                    project: project.unwrap_or_default(),
+                };
                 mdm_write!(session, &format!("create user {name}"), Users.create_user(request))?;
             }
             env.print(&fetch_document(&session, fresh, &name).await?)
@@ -120,14 +138,25 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Show { name, view } => {
             view.show(env, async || fetch_document(&session, view.freshness(), &name).await).await
         }
-        Verb::Set { name, role, disabled } => {
-            if role.is_none() && disabled.is_none() {
-                return Err(
-                    Failure::new(Exit::Usage, "nothing to change for this user").remedy("give --role or --disabled")
-                );
+        Verb::Set { name, role, disabled, project } => {
+            if role.is_none() && disabled.is_none() && project.is_none() {
+                return Err(Failure::new(Exit::Usage, "nothing to change for this user")
+                    .remedy("give --role, --project or --disabled"));
+            }
+            if project.is_some() {
+                project::require_support(&session).await?;
+            }
+            let changes = [
+                role.map(|role| UserChange::Role(role.to_proto())),
+                project.as_ref().filter(|project| !project.is_empty()).map(|_| UserChange::Project),
+                (disabled == Some(true)).then_some(UserChange::End),
+            ];
+            for change in changes.into_iter().flatten() {
+                warn_of_keys(&session, &name, change).await?;
             }
             let role = role.map(|role| role.to_proto().into());
-            let request = ChangeUserRequest { name: name.clone(), role, disabled, ..ChangeUserRequest::default() };
+            let request =
+                ChangeUserRequest { name: name.clone(), role, disabled, project, ..ChangeUserRequest::default() };
             mdm_write!(session, &format!("change user {name}"), Users.change_user(request))?;
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
@@ -143,6 +172,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm: args } => {
             fetch_document(&session, fresh, &name).await?;
+            warn_of_keys(&session, &name, UserChange::End).await?;
             let (what, action) =
                 (format!("delete user {name}"), format!("remove user {name}, with logins and API keys"));
             let request = DeleteUserRequest { request: None, name: name.clone() };
@@ -153,6 +183,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             Ok(())
         }
     }
+}
+
+async fn warn_of_keys(session: &Session, user: &str, change: UserChange) -> Result<(), Failure> {
+    let what = format!("find the API keys of user {user}");
+    if let Some(warning) = session.leader().await?.dependent_keys(user, change).await.map_err(session.failed(&what))? {
+        eprintln!("warning: {warning}");
+    }
+    Ok(())
 }
 
 async fn is_admin(session: &Session) -> Result<bool, Failure> {
@@ -180,6 +218,7 @@ fn record(user: &UserRow) -> Record {
         .column("logins", "LOGINS", user.sessions)
         .column("keys", "KEYS", user.keys)
         .wide("created_at", "CREATED", time(user.created_at_ms))
+        .project(&user.project)
 }
 
 /// The role's display name; `none` for a role that only a newer cluster knows.

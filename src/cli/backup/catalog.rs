@@ -133,6 +133,7 @@ impl Catalog {
             eprintln!("warning: skipping backup {}, which cannot be read: {}", backup.id, backup.damage);
         }
         if let Some((backup, warnings)) = found {
+            choice.claims.check_unambiguous(backup, &backups)?;
             warnings
                 .iter()
                 .chain(&choice.claims.warnings(backup, &backups))
@@ -217,6 +218,7 @@ fn volume_fields(volume: &BackupVolume) -> Value {
     };
     Value::Object(vec![
         ("name", (&volume.name).into()),
+        ("project", crate::cli::project::cell(&volume.project)),
         ("claim", Claim::of(volume).map(|claim| claim.to_string()).into()),
         ("volume_id", volume.volume_id.into()),
         ("size_bytes", Value::Bytes(volume.size_bytes)),

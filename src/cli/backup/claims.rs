@@ -3,7 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_common::claim::Claim;
-use pflex_proto::pb::Backup;
+use pflex_proto::pb::{Backup, BackupVolume};
+
+use crate::{
+    cli::help::name_completion::NameKind,
+    error::{Exit, Failure},
+};
 
 #[derive(clap::Args, Debug, Default)]
 pub(in crate::cli) struct ClaimChoice {
@@ -13,45 +18,68 @@ pub(in crate::cli) struct ClaimChoice {
     /// The same for all claims in this Kubernetes namespace.
     #[arg(long, conflicts_with_all = ["claim", "volume"])]
     namespace: Option<String>,
+    /// Only backups of this project's volumes.
+    #[arg(long, add = NameKind::Projects.candidates())]
+    project: Option<String>,
 }
 
 impl ClaimChoice {
     /// Returns the names of the chosen volumes in a backup.
     pub(super) fn volumes<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a String> {
-        let is_chosen = |claim| self.includes(&claim);
-        backup.volumes.iter().filter(move |volume| Claim::of(volume).is_some_and(is_chosen)).map(|volume| &volume.name)
+        self.claims(backup).map(|(_, volume)| &volume.name)
     }
 
     pub(super) fn admits(&self, backup: &Backup) -> bool {
-        self.describe().is_none() || self.volumes(backup).next().is_some()
+        match self.describe() {
+            Some(_) => self.volumes(backup).next().is_some(),
+            None => self.project.is_none() || backup.volumes.iter().any(|volume| self.is_in_project(volume)),
+        }
+    }
+
+    /// Refuses `taken` if another volume of its cluster had one of its claims: that of another Kubernetes cluster, or
+    /// the one that a StatefulSet has replaced with an empty one. `backups` are sorted newest first.
+    pub(super) fn check_unambiguous(&self, taken: &Backup, backups: &[Backup]) -> Result<(), Failure> {
+        for (claim, _) in self.claims(taken) {
+            let rivals = volumes_of_claim(&claim, backups.iter().filter(|it| it.cluster_id == taken.cluster_id));
+            let rivals: Vec<_> = rivals.into_values().filter(|(volume, _)| self.is_in_project(volume)).collect();
+            if rivals.len() > 1 {
+                let names: Vec<_> =
+                    rivals.iter().map(|(volume, backup)| format!("{} (backup {})", volume.name, backup.id)).collect();
+                return Err(Failure::new(
+                    Exit::Conflict,
+                    format!("several volumes had the claim {claim}: {}", names.join(", ")),
+                )
+                .remedy("give a backup's id in place of `latest`, or --project"));
+            }
+        }
+        Ok(())
     }
 
     /// Names the claims for which `taken` may be the wrong one of `backups`, which are sorted newest first.
     pub(super) fn warnings(&self, taken: &Backup, backups: &[Backup]) -> Vec<String> {
-        let claims = |backup: &Backup| {
-            let mut volumes = BTreeMap::<_, BTreeSet<_>>::new();
-            for volume in &backup.volumes {
-                if let Some(claim) = Claim::of(volume).filter(|it| self.includes(it)) {
-                    volumes.entry(claim).or_default().insert(volume.volume_id);
-                }
-            }
-            volumes
-        };
-        let (present, mut named, mut warnings) = (claims(taken), BTreeSet::new(), Vec::new());
+        let present: BTreeSet<Claim> = self.claims(taken).map(|(claim, _)| claim).collect();
+        let (mut named, mut warnings) = (BTreeSet::new(), Vec::new());
         for backup in backups {
-            for (claim, volumes) in claims(backup) {
-                let is = match present.get(&claim) {
-                    None => "is not in this backup, but in",
-                    Some(_) if backup.cluster_id != taken.cluster_id => "also has a backup from another cluster:",
-                    // A StatefulSet replaces a deleted claim with an empty one, which is then backed up too.
-                    Some(own) if !volumes.is_subset(own) => "had another volume, whose newest backup is",
-                    Some(_) => continue,
+            for (claim, _) in self.claims(backup) {
+                let is = match (present.contains(&claim), backup.cluster_id == taken.cluster_id) {
+                    (false, _) => "is not in this backup, but in",
+                    (true, false) => "also has a backup from another cluster:",
+                    (true, true) => continue,
                 };
                 let is_new = named.insert((claim.clone(), is));
                 warnings.extend(is_new.then(|| format!("claim {claim} {is} {}", backup.id)));
             }
         }
         warnings
+    }
+
+    fn claims<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = (Claim, &'a BackupVolume)> {
+        let volumes = backup.volumes.iter().filter(|volume| self.is_in_project(volume));
+        volumes.filter_map(|volume| Some((Claim::of(volume).filter(|claim| self.includes(claim))?, volume)))
+    }
+
+    fn is_in_project(&self, volume: &BackupVolume) -> bool {
+        self.project.as_ref().is_none_or(|project| *project == volume.project)
     }
 
     fn includes(&self, claim: &Claim) -> bool {
@@ -65,9 +93,23 @@ impl ClaimChoice {
     }
 }
 
+/// Returns the volumes that had a claim, by id, each with the first of `backups` that holds it.
+pub(in crate::cli) fn volumes_of_claim<'a>(
+    claim: &Claim,
+    backups: impl Iterator<Item = &'a Backup>,
+) -> BTreeMap<u64, (&'a BackupVolume, &'a Backup)> {
+    let mut volumes = BTreeMap::new();
+    for backup in backups {
+        for volume in backup.volumes.iter().filter(|volume| Claim::of(volume).as_ref() == Some(claim)) {
+            volumes.entry(volume.volume_id).or_insert((volume, backup));
+        }
+    }
+    volumes
+}
+
 #[cfg(test)]
 mod tests {
-    use pflex_proto::pb::{BackupVolume, VolumeSettings};
+    use pflex_proto::pb::VolumeSettings;
 
     use super::*;
 
@@ -79,16 +121,21 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_with_another_volume_or_cluster_gets_a_warning_for_each() {
-        let choice = ClaimChoice { claim: "shop/orders".parse().ok(), namespace: None };
-        let backups = [backup("e", 1, 9), backup("d", 1, 9), backup("c", 1, 4), backup("b", 1, 4), backup("a", 2, 9)];
+    fn a_claim_with_another_volume_is_refused_and_one_of_another_cluster_gets_a_warning() {
+        let mut choice = ClaimChoice { claim: "shop/orders".parse().ok(), ..ClaimChoice::default() };
+        let mut backups =
+            [backup("e", 1, 9), backup("d", 1, 9), backup("c", 2, 4), backup("b", 1, 4), backup("a", 1, 4)];
         assert!(choice.warnings(&backups[0], &backups[..2]).is_empty());
         assert_eq!(
             choice.warnings(&backups[0], &backups),
-            [
-                "claim shop/orders had another volume, whose newest backup is c",
-                "claim shop/orders also has a backup from another cluster: a"
-            ]
+            ["claim shop/orders also has a backup from another cluster: c"]
         );
+        assert!(choice.check_unambiguous(&backups[0], &backups[..3]).is_ok());
+        let refusal = choice.check_unambiguous(&backups[0], &backups).unwrap_err().to_string();
+        assert!(refusal.contains("(backup b)") && refusal.contains("(backup e)"), "{refusal}");
+
+        (backups[0].volumes[0].project, choice.project) = ("prod".into(), Some("prod".into()));
+        assert!(choice.check_unambiguous(&backups[0], &backups).is_ok());
+        assert!(choice.admits(&backups[0]) && !choice.admits(&backups[3]));
     }
 }

@@ -4,7 +4,7 @@
 //! target itself, so that backups can be listed, verified and restored to a file without any cluster.
 
 mod catalog;
-mod claims;
+pub(super) mod claims;
 mod credentials;
 mod free_names;
 pub(super) mod job;

@@ -99,6 +99,7 @@ async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), F
         name: name.clone(),
         password: password.clone(),
         role: UserRole::Admin.into(),
+        project: String::new(),
     };
     mdm_write!(session, "create the first administrator", Users.create_user(create))?;
     eprintln!("the password of {name} is shown only once");

@@ -14,7 +14,7 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs},
+    cli::{help::name_completion::NameKind, project, shared::watch_and_stale_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
@@ -76,6 +76,12 @@ pub(in crate::cli) enum Verb {
         /// The fault set of a server [default: none; it fails independently].
         #[arg(long, add = NameKind::FaultSets.candidates())]
         fault_set: Option<String>,
+        /// The project of a client [default: that of your key].
+        #[arg(long, add = NameKind::Projects.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        project: Option<String>,
+        /// Accept the name of an active client, which then loses its identity and its volumes to the new one.
+        #[arg(long, requires = "name")]
+        replace: bool,
         /// Succeed if a valid token for this role and name already exists. That token cannot be printed again.
         #[arg(long)]
         if_not_exists: bool,
@@ -99,7 +105,10 @@ pub(in crate::cli) enum Verb {
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::Create { role, ttl, name, domain, fault_set, if_not_exists } => {
+        Verb::Create { role, ttl, name, domain, fault_set, project, replace, if_not_exists } => {
+            if project.is_some() {
+                project::require_support(&session).await?;
+            }
             let name = name.unwrap_or_default();
             let is_match = |token: &&JoinTokenRow| {
                 token.kind() == role.kind() && token.name == name && token.used_by.is_empty() && token.valid_ms > 0
@@ -114,6 +123,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 domain: domain.unwrap_or_default(),
                 fault_set: fault_set.unwrap_or_default(),
                 valid_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+                project: project.unwrap_or_default(),
+                replace,
             };
             let reply = mdm_write!(session, "create a join token", Joining.create_token(request))?;
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
@@ -159,8 +170,13 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     if role != RoleArg::Mgmt && !topology.iter().any(|component| component.kind == kind && component.name == name) {
         return Err(Failure::new(Exit::NotFound, format!("{what}: the cluster has no {role} of this name")));
     }
-    let request =
-        CreateJoinTokenRequest { kind, name, valid_ms: CERTIFY_TOKEN_TTL_MS, ..CreateJoinTokenRequest::default() };
+    let request = CreateJoinTokenRequest {
+        kind,
+        name,
+        valid_ms: CERTIFY_TOKEN_TTL_MS,
+        replace: true,
+        ..CreateJoinTokenRequest::default()
+    };
     let token = mdm_write!(session, &what, Joining.create_token(request))?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
     let (token, hosts) = (token.secret.to_string(), certificates.hosts());
@@ -191,4 +207,5 @@ fn record(token: &JoinTokenRow) -> Record {
         .wide("domain", "DOMAIN", &token.domain)
         .wide("fault_set", "FAULT SET", &token.fault_set)
         .wide("created_at", "CREATED", Value::Time(token.created_at_ms))
+        .project(&token.project)
 }

@@ -1,7 +1,6 @@
 //! `pflex event`: the cluster's audit log. Each committed change is one event, with its time and author.
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::mdm_read;
 use pflex_common::{clock::wall_ms, display::names::kind_in_name, input::Since};
 use pflex_proto::pb::{Event, ListEventsRequest};
 
@@ -31,6 +30,12 @@ pub(crate) enum Verb {
         /// 2026-03-01T14:30.
         #[arg(long, value_parser = parse_since, value_name = "TIME")]
         since: Option<Since>,
+        /// Only events before this time, given as for --since.
+        #[arg(long, value_parser = parse_since, value_name = "TIME")]
+        until: Option<Since>,
+        /// Only events before this revision, for the page before.
+        #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
+        before: Option<u64>,
         /// Only events of this object, like `sds1` or `volume db`.
         #[arg(long, value_name = "OBJECT")]
         object: Option<String>,
@@ -38,7 +43,7 @@ pub(crate) enum Verb {
         #[arg(long, value_enum, default_value_t = Severity::Info)]
         severity: Severity,
         /// Maximum number of events to list.
-        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=4096))]
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         view: ViewArgs,
@@ -47,20 +52,25 @@ pub(crate) enum Verb {
 
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
-    let Verb::List { since, object, severity, limit, view } = verb;
+    let Verb::List { since, until, before, object, severity, limit, view } = verb;
     view.show(env, async || {
         let fresh = view.freshness();
         let request = ListEventsRequest {
             stale: fresh.is_stale(),
             since_ms: since.map_or(0, |since| since.resolve(wall_ms())),
+            until_ms: until.map_or(0, |until| until.resolve(wall_ms()).max(1)),
+            before_revision: before.unwrap_or(0),
             object: object.as_deref().map(stored_object).unwrap_or_default(),
             least_severity: severity.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default(),
             limit,
             ..ListEventsRequest::default()
         };
-        let reply = mdm_read!(session, "list events", fresh, Insight.events(request))?;
-        if reply.more {
-            eprintln!("older events match too; --limit shows more of them");
+        let reply = session.admin(fresh).await?.events(request).await.map_err(session.failed("list events"))?;
+        if let Some(oldest) = reply.events.first().filter(|_| reply.more) {
+            eprintln!(
+                "older events match too; --limit shows more of them, and --before {} the page before",
+                oldest.revision
+            );
         }
         Ok(Document::List("events", reply.events.iter().map(record).collect()))
     })
@@ -82,5 +92,6 @@ fn record(event: &Event) -> Record {
         .wide("kind", "KIND", &event.kind)
         .wide("who", "WHO", &event.who)
         .wide("revision", "REVISION", event.revision)
+        .project(&event.project)
         .hidden("log_time_log_ms", event.log_time_ms)
 }

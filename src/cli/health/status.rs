@@ -237,7 +237,10 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     let prepared = list("entering maintenance", &server_names(servers.iter().filter(prepares)));
     let (all, down, suspect_names) = (servers.len(), list("down", &down), list("suspect", &suspect_names));
     let (maintained, never_started) = (list("in maintenance", &maintained), list("never seen", &never_started));
-    line("servers", format!("{alive} of {all} active{down}{never_started}{suspect_names}{prepared}{maintained}"));
+    // Capacity without servers means a project's credential, which sees none.
+    if all > 0 || status.capacity_bytes == 0 {
+        line("servers", format!("{alive} of {all} active{down}{never_started}{suspect_names}{prepared}{maintained}"));
+    }
     let clients: Vec<_> = status.components.iter().filter(|row| row.kind() == ComponentKind::Sdc).collect();
     let active = clients.iter().filter(|client| client.status == "ACTIVE").count();
     line("clients", format!("{active} of {} active", clients.len()));

@@ -34,6 +34,7 @@ pub(crate) enum NameKind {
     BackupTargets,
     Peers,
     Replications,
+    Projects,
 }
 
 impl NameKind {
@@ -61,6 +62,10 @@ async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure
         NameKind::Domains => {
             let rows = mdm_read!(session, what, STALE, Admin.list_domains(request))?.domains;
             rows.into_iter().map(|row| row.name).collect()
+        }
+        NameKind::Projects => {
+            let rows = mdm_read!(session, what, STALE, Projects.list(request))?.projects;
+            rows.into_iter().filter_map(|row| Some(row.project?.name)).collect()
         }
         NameKind::Pools => {
             let rows = mdm_read!(session, what, STALE, Admin.list_pools(request))?.pools;

@@ -28,7 +28,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "support-bundle",
         ],
     ),
-    ("Control access", &["context", "login", "logout", "whoami", "user", "key", "token"]),
+    ("Control access", &["context", "login", "logout", "whoami", "user", "key", "project", "token"]),
     ("Other", &["attachd", "config", "completions", "man-pages", "version"]),
 ];
 

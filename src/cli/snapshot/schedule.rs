@@ -333,6 +333,7 @@ fn record(schedule: Schedule) -> Record {
     Record::named(&schedule.name)
         .column("name", "NAME", &schedule.name)
         .wide("id", "ID", schedule.id)
+        .project(&schedule.project)
         .column("every_minutes", "EVERY (MINUTES)", schedule.every_minutes)
         .column("keep", "KEEP", schedule.keep)
         .column("next_at", "NEXT", (!schedule.paused).then(|| Value::Time(wall_ms() + schedule.next_in_ms)))

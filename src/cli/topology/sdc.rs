@@ -183,5 +183,5 @@ fn record(row: &SdcRow) -> Record {
         .wide("control_address", "CONTROL", addresses.control)
         .wide("management_address", "MANAGEMENT", addresses.management)
         .column("volumes", "VOLUMES", row.volumes);
-    component_columns::columns(record, &row.component.clone().unwrap_or_default())
+    component_columns::columns(record, &row.component.clone().unwrap_or_default()).project(&sdc.project)
 }

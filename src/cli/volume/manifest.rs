@@ -6,12 +6,14 @@ use pflex_admin::mdm_read;
 use pflex_common::claim::{Claim, NAME_LABEL, NAMESPACE_LABEL};
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{EntityKind, Volume},
+    pb::{EntityKind, ListBackupsRequest, Volume},
 };
 
 use crate::{
     cli::{
-        CommandEnv, cluster,
+        CommandEnv,
+        backup::claims::volumes_of_claim,
+        cluster,
         help::name_completion::NameKind,
         shared::id_to_name_lookup::{expect_one, list_named},
     },
@@ -24,14 +26,15 @@ const FRESH: Freshness = Freshness::Linearizable;
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct ManifestArgs {
-    /// The volumes [default: those whose labels name --claim or --namespace].
+    /// The volumes [default: those whose labels name --claim or --namespace, except those that the driver created
+    /// here].
     #[arg(value_name = "VOLUME", required_unless_present_any = ["claim", "namespace"])]
     #[arg(add = NameKind::Volumes.candidates())]
     volumes: Vec<String>,
     /// The claim [default: the one in the volume's labels].
     #[arg(long, value_name = "NAMESPACE/NAME")]
     claim: Option<Claim>,
-    /// All volumes that had a claim in this namespace, except those that the driver created in this cluster.
+    /// All volumes that had a claim in this namespace.
     #[arg(long, conflicts_with_all = ["claim", "volumes"])]
     namespace: Option<String>,
     /// The StorageClass, which decides whether the claim can grow.
@@ -82,8 +85,9 @@ async fn claimed_volumes(session: &Session, args: &ManifestArgs) -> Result<BTree
         let is_chosen = |it: &Claim| args.claim.as_ref() == Some(it) || args.namespace.as_ref() == Some(&it.namespace);
         for row in &rows {
             let Some(claim) = labelled.get(&row.id).filter(|claim| is_chosen(claim)) else { continue };
-            // Such a volume has a PersistentVolume already. Backups and replication do not carry the attribute.
-            if args.namespace.is_some() && row.attributes.as_ref().is_some_and(|it| it.csi_source.is_some()) {
+            // Such a volume has a PersistentVolume already, perhaps in another Kubernetes cluster. Backups and
+            // replication do not carry the attribute.
+            if row.attributes.as_ref().is_some_and(|it| it.csi_source.is_some()) {
                 eprintln!(
                     "skipping volume {} of claim {claim}: the driver created it here; name it if its \
                      PersistentVolume is gone",
@@ -112,6 +116,9 @@ async fn claimed_volumes(session: &Session, args: &ManifestArgs) -> Result<BTree
                 volume.name, claim.namespace, claim.name
             );
         }
+        if args.volumes.is_empty() {
+            check_no_rival(session, &volume, claim).await?;
+        }
         if let Some(other) = found.insert(claim.clone(), volume) {
             let why = format!("volumes {} and {} would both have the claim {claim}", other.name, found[claim].name);
             return Err(Failure::new(Exit::Conflict, why).remedy("name one of them"));
@@ -122,6 +129,27 @@ async fn claimed_volumes(session: &Session, args: &ManifestArgs) -> Result<BTree
             .remedy("restore it first, or see `pflex label list volume`"));
     }
     Ok(found)
+}
+
+/// Refuses a volume that the backups show beside another one of the same claim. It may be another Kubernetes cluster's.
+async fn check_no_rival(session: &Session, volume: &Volume, claim: &Claim) -> Result<(), Failure> {
+    let what = format!("find the backups of claim {claim}");
+    for newest in mdm_read!(session, &what, FRESH, Backups.list_newest(list_named(FRESH, &by_id(volume.id))))?.backups {
+        let request = ListBackupsRequest { target: newest.target, ..Default::default() };
+        let backups = mdm_read!(session, &what, FRESH, Backups.list(request))?.backups;
+        let own = backups.iter().find(|backup| backup.id == newest.backup).map(|backup| &backup.cluster_id);
+        let rivals = volumes_of_claim(claim, backups.iter().filter(|backup| Some(&backup.cluster_id) == own));
+        if let Some((rival, backup)) =
+            rivals.into_values().find(|(it, _)| it.volume_id != volume.id && it.project == volume.project)
+        {
+            let why = format!(
+                "volume {} has the claim {claim}, and so had {} in backup {}",
+                volume.name, rival.name, backup.id
+            );
+            return Err(Failure::new(Exit::Conflict, why).remedy("name the volume, after restoring it if need be"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns a PersistentVolume and its claim, which can bind only to each other. The driver detects the file system.

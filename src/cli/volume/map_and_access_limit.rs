@@ -52,7 +52,9 @@ pub(super) async fn map(
         None => safety_warnings::default_access(&volume, sdc_id),
     };
     let request = MapVolumeIfRequest { access: access.into(), ..request };
-    if request.exclusive || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
+    // The older method takes a limit of 0 for the volume's or the project's.
+    let lifts_limit = [request.iops_limit, request.bandwidth_limit].contains(&Some(0));
+    if request.exclusive || lifts_limit || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
         return mdm_write!(session, what, Properties.map_volume_if(request));
     }
     // A new volume mapping has no access mode or limits to preserve, so use the RPC that every release supports.

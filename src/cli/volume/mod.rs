@@ -46,7 +46,7 @@ use crate::{
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
-    output::Document,
+    output::{Document, Value},
     units::{format_size, parse_new_size, parse_rate, parse_volume_size},
 };
 pub(crate) use output_record::warn_without_data;
@@ -198,14 +198,17 @@ pub(super) enum Verb {
         volume: String,
         limit: Option<Rights>,
     },
-    /// Change the IOPS and bandwidth limits of a mapping. Omitted limits are kept; changes apply at once, also to
-    /// queued IO.
-    #[command(after_help = "Example:\n  pflex volume limits db sdc1 --iops 500 --bandwidth 50MiB")]
+    /// Change the IOPS and bandwidth limits of a volume or of one mapping. Omitted limits are kept; changes apply at
+    /// once, also to queued IO.
+    #[command(
+        after_help = "Examples:\n  pflex volume limits db --iops 500\n  pflex volume limits db sdc1 --bandwidth 50MiB"
+    )]
     Limits {
         #[arg(add = NameKind::Volumes.candidates())]
         volume: String,
-        #[arg(add = NameKind::Clients.candidates())]
-        sdc: String,
+        /// Only the mapping to this client, until it ends [default: each present and future mapping].
+        #[arg(add = NameKind::Clients.candidates(), value_parser = clap::builder::NonEmptyStringValueParser::new())]
+        sdc: Option<String>,
         /// Maximum IOPS; 0 for no limit.
         #[arg(long, required_unless_present = "bandwidth")]
         iops: Option<u64>,
@@ -334,6 +337,13 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
                 let record = space_usage_columns::with_usage(record, &session, fresh, &volume).await?;
                 let record = protection_columns::with_protection(record, &session, fresh, &volume).await?;
+                let own =
+                    session.admin(fresh).await?.attributes(EntityKind::Volume, volume.id).await.unwrap_or_default();
+                let record = record.detail("iops_limit", "IOPS LIMIT", own.csi_iops_limit).detail(
+                    "bandwidth_limit_bytes",
+                    "BANDWIDTH LIMIT",
+                    own.csi_bandwidth_limit.map(Value::Bytes),
+                );
                 let usage = session.leader().await?.usage_for_display(&volume).await;
                 Ok(Document::One(attach::with_attachments(record, &usage)))
             })
@@ -374,7 +384,8 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
-            let what = format!("set the IO limits of volume {volume} on client {sdc}");
+            let on = sdc.as_ref().map(|sdc| format!(" on client {sdc}")).unwrap_or_default();
+            let (what, sdc) = (format!("set the IO limits of volume {volume}{on}"), sdc.unwrap_or_default());
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
             let volume = mdm_write!(session, &what, Admin.limit_mapping(request))?;

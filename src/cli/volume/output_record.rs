@@ -50,6 +50,7 @@ impl Lookup {
             .wide("created_at", "CREATED", created)
             .wide("encrypted", "ENCRYPTED", !volume.wrapped_key.is_empty())
             .wide("without_data", "WITHOUT DATA", volume.without_data)
+            .project(&volume.project)
     }
 
     fn mapping(&self, mapping: &Mapping) -> Value {

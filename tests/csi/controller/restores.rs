@@ -85,8 +85,10 @@ async fn a_deleted_claim_returns_from_a_backup_by_its_name() {
     let original = cluster.expect(0, "backup list --claim shop/orders -o name");
     driver.create(claim("pvc-3", "orders")).await.unwrap();
     cluster.expect(0, "backup create pvc-3 --wait");
-    let warning = stderr(&cluster.run("backup show latest --claim shop/orders", &[]));
-    assert!(warning.contains(&format!("had another volume, whose newest backup is {original}")), "{warning}");
+    let refusal = cluster.run("backup show latest --claim shop/orders", &[]);
+    assert_eq!(refusal.status.code(), Some(4));
+    assert!(stderr(&refusal).contains(&format!("pvc-1 (backup {})", original.trim())), "{}", stderr(&refusal));
+    cluster.expect(0, &format!("backup show {} --claim shop/orders", original.trim()));
 }
 
 #[tokio::test]

@@ -46,6 +46,8 @@ pub struct ClusterMap {
     pub last_volume: Option<VolumeId>,
     /// Sorted inclusive ranges of ids up to `last_volume` that are neither in `volumes` nor known to be deleted.
     pub unaccounted: Arc<[(VolumeId, VolumeId)]>,
+    /// The projects, which servers keep for a restore of the MDMs; `None` if the MDM knows of no such thing.
+    pub projects: Option<Arc<pb::ProjectList>>,
 }
 
 impl ClusterMap {
@@ -72,6 +74,7 @@ impl ClusterMap {
             sdcs: full.sdcs,
             volumes: full.volumes,
             trees: full.trees,
+            projects: full.projects,
             ..pb::MapUpdate::default()
         })?;
         Ok(map)
@@ -117,6 +120,7 @@ impl ClusterMap {
         for removed in &update.removed {
             self.remove(removed);
         }
+        self.projects = update.projects.map(Arc::new).or(self.projects.take());
         self.recovering &= !update.recovery_ended;
         self.revision = revision;
         Ok(())

@@ -101,6 +101,8 @@ pub struct SdcInfo {
     pub namespaces: Vec<pb::NamespaceId>,
     /// The properties of an NVMe host, which servers keep for a restore of the MDMs.
     pub host: Option<pb::HostRecord>,
+    /// Likewise the client's project; empty if it has none.
+    pub project: String,
 }
 
 /// What a volume's mapping allows its client to do.
@@ -180,6 +182,8 @@ pub struct VolumeInfo {
     pub wrapped_key: Vec<u8>,
     /// When the volume was created, by the wall clock.
     pub created_at_ms: u64,
+    /// The volume's project, which servers keep for a restore of the MDMs; empty if it has none.
+    pub project: String,
 }
 
 impl VolumeInfo {
@@ -265,6 +269,7 @@ impl TryFrom<pb::Sdc> for SdcInfo {
             nvme: sdc.nvme,
             namespaces: sdc.namespaces,
             host: sdc.host,
+            project: sdc.project,
         })
     }
 }
@@ -298,6 +303,7 @@ impl TryFrom<pb::Volume> for VolumeInfo {
             epoch: VolumeEpoch(volume.epoch),
             token_mode,
             wrapped_key: volume.wrapped_key,
+            project: volume.project,
             created_at_ms: volume.created_at_ms,
         })
     }

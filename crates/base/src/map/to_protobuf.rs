@@ -9,7 +9,7 @@ use super::{
 impl ClusterMap {
     /// Converts the whole cluster map to its protobuf message, which [`Self::from_full`] reads.
     pub fn to_full(&self) -> pb::ClusterMap {
-        let pb::MapUpdate { revision, domains, pools, sds, devices, pgs, sdcs, volumes, trees, .. } =
+        let pb::MapUpdate { revision, domains, pools, sds, devices, pgs, sdcs, volumes, trees, projects, .. } =
             self.update_since(&Self::default());
         let unaccounted = self.unaccounted.iter().map(|(first, last)| pb::VolumeIds { first: first.0, last: last.0 });
         pb::ClusterMap {
@@ -27,6 +27,7 @@ impl ClusterMap {
             last_volume_id: self.last_volume.map(|last| last.0),
             unaccounted_volumes: unaccounted.collect(),
             trees,
+            projects,
         }
     }
 
@@ -56,6 +57,7 @@ impl ClusterMap {
             recovery_ended: before.recovering && !self.recovering,
             trees,
             removed_tree_ids: removed_trees.into_iter().map(|tree| tree.0).collect(),
+            projects: self.projects.as_deref().filter(|_| self.projects != before.projects).cloned(),
         }
     }
 }
@@ -136,6 +138,7 @@ impl From<&SdcInfo> for pb::Sdc {
             nvme: sdc.nvme,
             namespaces: sdc.namespaces.clone(),
             host: sdc.host.clone(),
+            project: sdc.project.clone(),
         }
     }
 }
@@ -177,6 +180,7 @@ pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
         token_mode: pb::TokenMode::from(volume.token_mode).into(),
         created_at_ms: volume.created_at_ms,
         wrapped_key: volume.wrapped_key.clone(),
+        project: volume.project.clone(),
         // Listed, so that a new property does not compile until the servers' catalogs keep it.
         mappings: Vec::new(),
         without_data: false,

@@ -49,7 +49,7 @@ async fn replace_key(kubernetes: &Kubernetes, mdm: &Admin, secret: &Secret) -> R
         Err(error) if error.reason() != Some(Reason::NotFound) => return Err(error.into()),
         Ok(_) | Err(_) => {}
     }
-    let request = CreateKeyRequest { request: None, name: name.clone(), role: UserRole::Operator.into(), valid_ms: 0 };
+    let request = CreateKeyRequest { name: name.clone(), role: UserRole::Operator.into(), ..Default::default() };
     let key = mdm_write!(mdm, Users.create_key(request))?.key;
     let secret = kubernetes.change_secret(&secret, &[(KEY_ENTRY.to_owned(), Some(key))].into()).await?;
     tracing::info!("stored the new API key {name} in Secret {}", secret.metadata.name);

@@ -6,6 +6,7 @@ use pflex_admin::{Admin, mdm_read, mdm_write};
 use pflex_common::display::size::format_size;
 use pflex_proto::{
     auth::join_token::JoinToken,
+    grpc_error_status::Reason,
     ids::ClusterId,
     pb::{ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest, JoinTokenRow, ListJoinTokensRequest},
 };
@@ -185,6 +186,11 @@ pub(super) async fn reconcile(
             Ok(reply) => {
                 changes.insert(pod.name().to_owned(), Some(format!("{}@{}", reply.token, reply.mdm.join(","))));
                 issued.push((pod, reply.id));
+            }
+            // A project's key does not see the client that holds the name.
+            Err(error) if error.reason() == Some(Reason::AlreadyExists) => {
+                let warning = format!("pod {} gets no join token; change client.namePrefix: {error}", pod.name());
+                outcome.iter_mut().for_each(|warnings| warnings.push(warning.clone()));
             }
             Err(error) => {
                 outcome = Err(error.into());

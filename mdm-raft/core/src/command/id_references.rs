@@ -69,6 +69,11 @@ impl Body {
         references!(self, &).into_iter().filter(|(kind, _)| *kind == EntityKind::Volume).map(|(_, name)| name).collect()
     }
 
+    /// Returns the objects that the command names in the fields of this table.
+    pub fn references(&self) -> Vec<(EntityKind, &String)> {
+        references!(self, &)
+    }
+
     /// Returns the command with each object name or `id:N` reference replaced by the result of `resolve`.
     #[must_use]
     pub fn resolved(mut self, resolve: impl Fn(EntityKind, &str) -> String) -> Self {

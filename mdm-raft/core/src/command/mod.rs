@@ -57,6 +57,9 @@ pub const FORMER_HOLDERS_VERSION: u32 = 11;
 pub const NODES_VERSION: u32 = 11;
 /// The Raft command version that introduced the grace.
 const GRACE_VERSION: u32 = 11;
+/// The Raft command version that introduced projects, and limits that stay with a volume.
+pub const PROJECTS_VERSION: u32 = 11;
+
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
@@ -67,6 +70,21 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::SetProject(_)
+            | Self::DeleteProject(_)
+            | Self::AssignProject(_)
+            | Self::ChangeUser(proto::ChangeUser { project: Some(_), .. }) => PROJECTS_VERSION,
+            Self::CreateUser(proto::CreateUser { project, .. })
+            | Self::CreateKey(proto::CreateKey { project, .. })
+            | Self::CreateJoinToken(proto::CreateJoinToken { project, .. })
+                if !project.is_empty() =>
+            {
+                PROJECTS_VERSION
+            }
+            Self::LimitMapping(limit) if limit.sdc.is_empty() => PROJECTS_VERSION,
+            Self::Backup(backup) if backup.manifest_volumes().iter().any(|it| !it.project.is_empty()) => {
+                PROJECTS_VERSION
+            }
             Self::UpdateGrace(_) | Self::ConfirmOff(_) => GRACE_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("grace.")) => {
                 GRACE_VERSION
@@ -252,6 +270,20 @@ impl Body {
     }
 }
 
+impl proto::BackupCommand {
+    /// Returns the volumes of the existing backup that the command is about.
+    pub fn manifest_volumes(&self) -> &[proto::BackupManifestVolume] {
+        use proto::backup_command::Action::{StartRestore, StartVerifyOrDelete};
+        match &self.action {
+            Some(
+                StartRestore(proto::StartRestore { manifest: Some(manifest), .. })
+                | StartVerifyOrDelete(proto::StartVerifyOrDelete { manifest: Some(manifest), .. }),
+            ) => &manifest.volumes,
+            _ => &[],
+        }
+    }
+}
+
 impl proto::Proposal {
     /// Returns whether the proposal makes holders of a coded PG complete or incomplete.
     pub fn changes_holders(&self) -> bool {
@@ -284,8 +316,19 @@ impl Command {
             client_sequence: request.sequence.get(),
             low_water: request.low_water.get(),
             wall_time_ms,
+            project: String::new(),
             body: Some(body),
         }
+    }
+
+    /// Confines the command to a project's objects, unless `project` is empty. Joins and logins have a proof of their
+    /// own, so the credential that came with them does not matter.
+    #[must_use]
+    pub fn in_project(self, project: String) -> Self {
+        if project.is_empty() || matches!(self.body, Some(Body::Join(_) | Body::OpenLogin(_) | Body::RefreshLogin(_))) {
+            return self;
+        }
+        Self { version: self.version.max(PROJECTS_VERSION), project, ..self }
     }
 }
 

@@ -138,6 +138,7 @@ features! {
     Auth: auth, auth_mut {
         owns: SecretRow in secrets, IoToken in tokens, RejectedTokens in bad_tokens, TrustedCa in authorities,
             CaKey in authority_keys, JoinToken in join_tokens;
+        updates: Sdc;
         shares: ConfigRow;
         calls: audit_mut: Audit, topology_mut: Topology;
     }
@@ -184,6 +185,11 @@ features! {
         shares: ConfigRow;
         calls: erasure_mut: Erasure, health_mut: Health, rebuild_mut: Rebuild, recovery_mut: Recovery;
     }
+    /// Projects, their quotas, and what their credentials may do.
+    Projects: projects, projects_mut {
+        owns: Project in projects;
+        updates: Policy, Sdc, Volume;
+    }
     /// Rebuilds, rebalancing and drains.
     Rebuild: rebuild, rebuild_mut {
         owns: Job in jobs;
@@ -196,8 +202,8 @@ features! {
         owns: PgReports in pg_reports, ReportedTree in reported_trees, CatalogPart in catalog_parts;
         shares: ConfigRow, model::Device, model::Domain, model::FaultSet, model::Mapping, model::Pg, model::Pool,
             model::Sdc, model::Sds, model::Volume, model::VolumeTree;
-        calls: audit_mut: Audit, health_mut: Health, nvme_mut: Nvme, pgs_mut: Pgs, topology_mut: Topology,
-            volumes_mut: Volumes;
+        calls: audit_mut: Audit, health_mut: Health, nvme_mut: Nvme, pgs_mut: Pgs, projects_mut: Projects,
+            topology_mut: Topology, volumes_mut: Volumes;
     }
     /// Replication to other clusters.
     Replications: replications, replications_mut {

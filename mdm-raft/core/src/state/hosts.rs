@@ -248,6 +248,12 @@ impl feature::Hosts {
         hosts.into_iter().flatten().map(|(id, host)| (*id, *host))
     }
 
+    /// Returns the revision since which the client daemon of this name has been active; `None` if it is not.
+    pub fn active_client_since(&self, name: &str) -> Option<pflex_proto::ids::Revision> {
+        let health = self.health_of(Component { kind: Kind::Sdc, id: self.sdc_by_name(name)?.id.get() })?;
+        (health.status == Status::Active).then_some(health.revision)
+    }
+
     fn is_active(&self, component: Component) -> bool {
         self.health_of(component).is_some_and(|health| health.status == Status::Active)
     }

@@ -150,6 +150,15 @@ pub const MAX_REGISTRATIONS: u64 = 1 << 20;
 /// Maximum number of process starts kept in a component's registration history.
 pub const MAX_REGISTRATIONS_KEPT: usize = 16;
 
+/// Maximum number of projects. A change of one sends all of them to each watcher of the cluster map.
+pub const MAX_PROJECTS: usize = 1_024;
+
+/// How long a project's credential may protect a snapshot, whose space not even an administrator can free meanwhile.
+pub const MAX_PROJECT_PROTECTION_MS: u64 = 30 * 86_400_000;
+
+/// Maximum number of unexpired join tokens of one project, so that no project can fill their table.
+pub const MAX_PROJECT_JOIN_TOKENS: usize = MAX_JOIN_TOKENS / 4;
+
 /// Maximum number of user accounts.
 pub const MAX_USERS: usize = 1_024;
 /// Logins, API keys and login codes in total.

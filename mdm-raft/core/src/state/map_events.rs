@@ -6,7 +6,7 @@ use pflex_proto::ids::{DeviceId, DomainId, PoolId, Revision, SdcId, SdsId, Volum
 
 use super::{
     State,
-    model::{Device, Domain, Mapping, OpenBarrier, Pg, Pool, Sdc, Sds, Volume, VolumeTree},
+    model::{Device, Domain, Mapping, OpenBarrier, Pg, Pool, Project, Sdc, Sds, Volume, VolumeTree},
     rows::config::ConfigRow,
 };
 
@@ -38,6 +38,8 @@ pub enum MapChange {
     Tree(VolumeTree),
     /// A new or changed volume in the cluster map, with all its mappings and its open snapshot barrier.
     Volume(Volume, Vec<Mapping>, Option<OpenBarrier>),
+    /// A project was added, changed or removed. These are all that exist now.
+    Projects(Vec<Project>),
     /// An object was removed from the cluster map. Removing a pool also removes its placement groups.
     Removed(ObjectRef),
     /// The recovery after a restore from backup has ended (safety rule S19).
@@ -82,6 +84,9 @@ impl State {
         table!(devices, Device);
         table!(sdcs, Sdc);
         table!(trees, Tree);
+        if self.projects.changes().next().is_some() {
+            changes.push(MapChange::Projects(self.projects.values().cloned().collect()));
+        }
         // Skip placement groups whose configuration was only activated (safety rule S11): clients do not need that, and
         // the primary learns it from the answer to its request.
         let pgs = self.pgs.changes().filter(|(_, before, now)| {

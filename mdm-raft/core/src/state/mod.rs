@@ -26,6 +26,7 @@ mod nvme;
 mod object_lookup;
 mod pg_activation;
 mod pool_totals;
+mod projects;
 mod query;
 mod reachability;
 mod rebuild;
@@ -57,6 +58,7 @@ pub use capacity::{
 pub(crate) use erasure::{describe_fault_domains, describe_survival};
 pub use hosts::{Daemon, Host, remote_host};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
+pub use projects::{ProjectUsage, Scope};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{
     moves::DrainBlocker,
@@ -157,6 +159,7 @@ pub struct State {
     replications: Tracked<model::Replication>,
     host_secrets: Tracked<model::HostSecrets>,
     shared_alerts: Tracked<model::SharedAlerts>,
+    projects: Tracked<model::Project>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -169,7 +172,7 @@ macro_rules! each_table {
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees
             catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
-            authority_keys join_tokens backups peers replications host_secrets shared_alerts);
+            authority_keys join_tokens backups peers replications host_secrets shared_alerts projects);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         let State { $($field,)* names: _, totals: _ } = $state;

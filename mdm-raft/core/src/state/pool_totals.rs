@@ -8,7 +8,7 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{
     State,
-    model::{Device, Pg},
+    model::{Device, Pg, Volume},
     rebuild::missing_replicas::MissingReplicas,
 };
 
@@ -19,6 +19,8 @@ pub(super) struct PoolTotals {
     pub(super) capacity: BTreeMap<PoolId, u64>,
     /// The total size of the pool's writable volumes.
     pub(super) provisioned: BTreeMap<PoolId, u64>,
+    /// What counts against each project's quota.
+    pub(super) projects: BTreeMap<String, u64>,
     /// The number of volume trees with snapshot layers in each pool.
     pub(super) trees: BTreeMap<PoolId, u64>,
     /// Each pool's replicas that are not in sync.
@@ -41,6 +43,7 @@ impl PoolTotals {
         }
         for volume in state.volumes.values() {
             add(&mut sums.provisioned, volume.pool, volume.provisioned_bytes());
+            update_total(&mut sums.projects, None, charge(volume));
         }
         for tree in state.trees.values() {
             add(&mut sums.trees, tree.pool, 1);
@@ -105,8 +108,9 @@ impl State {
             self.totals.update_draining(before, now);
         }
         for (_, before, now) in self.volumes.changes() {
-            let bytes = |row: Option<&super::model::Volume>| row.map(|row| (row.pool, row.provisioned_bytes()));
+            let bytes = |row: Option<&Volume>| row.map(|row| (row.pool, row.provisioned_bytes()));
             update_total(&mut self.totals.provisioned, bytes(before), bytes(now));
+            update_total(&mut self.totals.projects, before.and_then(charge), now.and_then(charge));
         }
         for (_, before, now) in self.trees.changes() {
             let one = |row: Option<&super::model::VolumeTree>| row.map(|row| (row.pool, 1));
@@ -119,7 +123,11 @@ impl State {
     }
 }
 
-fn update_total(sums: &mut BTreeMap<PoolId, u64>, before: Option<(PoolId, u64)>, now: Option<(PoolId, u64)>) {
+fn charge(volume: &Volume) -> Option<(String, u64)> {
+    (!volume.project.is_empty()).then(|| (volume.project.clone(), volume.quota_bytes()))
+}
+
+fn update_total<K: Ord>(sums: &mut BTreeMap<K, u64>, before: Option<(K, u64)>, now: Option<(K, u64)>) {
     if let Some((pool, bytes)) = now {
         add(sums, pool, bytes);
     }
@@ -134,7 +142,7 @@ fn update_total(sums: &mut BTreeMap<PoolId, u64>, before: Option<(PoolId, u64)>,
 }
 
 /// Adds to a pool's total. Zero creates no entry, so that equal totals give equal maps.
-fn add(sums: &mut BTreeMap<PoolId, u64>, pool: PoolId, bytes: u64) {
+fn add<K: Ord>(sums: &mut BTreeMap<K, u64>, pool: K, bytes: u64) {
     if bytes > 0 {
         *sums.entry(pool).or_default() += bytes;
     }

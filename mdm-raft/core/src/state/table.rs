@@ -60,7 +60,7 @@ tables! {
     PlacementGroups = "replicas",
     /// Volumes.
     Volumes = "volumes",
-    /// Volume trees, snapshot barriers, schedules, catalog parts, backups, peers and replications.
+    /// Volume trees, snapshot barriers, schedules, catalog parts, backups, peers, replications and projects.
     DataProtection = "snapshots",
     /// Rebuild, drain and rebalance jobs.
     RebuildJobs = "rebuild_jobs",

@@ -31,6 +31,10 @@ pub enum Tag {
     TakenBy(BarrierId),
     /// A user's snapshot whose name contains `@TEXT.`, as those of the schedule TEXT do.
     NamedAfter(Checksum),
+    /// A user's volume of this project.
+    VolumeOf(Checksum),
+    /// A user's snapshot of this project.
+    ProjectSnapshot(Checksum),
     /// A mapping to this client.
     MappedTo(SdcId),
     /// A tree that a volume move copies from.
@@ -68,6 +72,10 @@ impl Checksum {
 pub(super) fn of_volume(volume: &Volume) -> Vec<Tag> {
     let mut tags = Vec::from_iter(volume.policy.map(Tag::OnPolicy));
     tags.extend((!volume.wrapped_key.is_empty()).then(|| Tag::WrappedKey(Checksum::of(&volume.wrapped_key))));
+    if !volume.project.is_empty() && !volume.is_internal() {
+        let tag = if volume.snapshot_of.is_some() { Tag::ProjectSnapshot } else { Tag::VolumeOf };
+        tags.push(tag(Checksum::of(&volume.project)));
+    }
     match volume.snapshot_of {
         _ if volume.is_internal() => tags.push(Tag::InternalIn(volume.pool)),
         None => tags.extend([Tag::VolumeIn(volume.pool), Tag::Size(volume.size)]),

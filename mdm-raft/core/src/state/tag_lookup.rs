@@ -1,6 +1,8 @@
 //! Queries that the tables answer from their indexes (`tag`). Each costs as much as its result, however large the
 //! cluster is, and returns rows in id order unless it says otherwise.
 
+use std::ops::Bound;
+
 use pflex_proto::ids::{ByteCount, PoolId, Revision, SdcId, TokenId, VolumeId};
 
 use super::{
@@ -124,17 +126,21 @@ impl State {
         }
     }
 
-    /// Returns the audit events after a revision that are at least that severe, about one object or all, newest first.
+    /// Returns the audit events between two revisions that are at least that severe, about one object or all, newest
+    /// first.
     pub fn find_events<'a>(
         &'a self,
-        after: Revision,
+        (after, before): (Revision, Revision),
         least: Severity,
         object: Option<&str>,
     ) -> impl Iterator<Item = &'a Event> + use<'a> {
         let tag = object.map(|it| Tag::About(Checksum::of(it))).or((least > Severity::Info).then_some(Tag::Warning));
         let candidates: Box<dyn Iterator<Item = &Event>> = match tag {
-            Some(tag) => Box::new(self.events.tagged_after(tag, after).rev()),
-            None => Box::new(self.events_after(after).rev()),
+            Some(tag) => {
+                Box::new(self.events.tagged_after(tag, after).rev().skip_while(move |it| it.revision >= before))
+            }
+            None if after >= before => Box::new(std::iter::empty()),
+            None => Box::new(self.events.range((Bound::Excluded(after), Bound::Excluded(before))).rev()),
         };
         let object = object.map(str::to_owned);
         candidates

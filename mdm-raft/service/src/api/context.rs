@@ -341,7 +341,7 @@ impl Api {
             Some(id) if id.client_id != 0 => Command::once(request_of(id), wall_ms(), body),
             Some(_) | None => Command::internal(wall_ms(), body),
         };
-        let command = EncodedCommand::from(command);
+        let command = EncodedCommand::from(command.in_project(Caller::project()));
         let _share = self.0.shares.proposals.take(Caller::current_holder().as_ref())?;
         let deadline = Instant::now() + ELECTION_WAIT;
         let outcome = loop {

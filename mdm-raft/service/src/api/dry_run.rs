@@ -36,7 +36,7 @@ use tonic::{
 };
 use tonic_prost::ProstEncoder;
 
-use super::{Api, error};
+use super::{Api, auth::access_control::Caller, error};
 
 /// The methods that have a dry run. Others, such as a transfer of leadership, act without a command and would really
 /// happen.
@@ -60,6 +60,7 @@ const METHODS: &[&str] = &[
     "Hosts/DisableGateway",
     "Joining/DeleteToken",
     "Joining/DropAuthority",
+    "Projects/Delete",
     "Recovery/ConfirmOff",
     "Recovery/FreezePg",
     "Recovery/ResetDevice",
@@ -155,13 +156,16 @@ impl Api {
         let one_copy = scratch.lock_owned().await;
         self.read(false, |_| ()).await?;
         let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
-        let api = self.clone();
+        let (api, project) = (self.clone(), Caller::project());
         // A command that changes many rows takes too long for an async worker thread.
         let applied = tokio::task::spawn_blocking(move || {
             let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
             bodies.into_iter().fold(None, |_, body| {
                 let revision = Revision(state.revision().get() + 1);
-                state.apply(revision, api.log_time(), &Command::internal(wall_ms(), body)).outcome.result
+                state
+                    .apply(revision, api.log_time(), &Command::internal(wall_ms(), body).in_project(project.clone()))
+                    .outcome
+                    .result
             })
         });
         let answer = applied.await.map_err(|error| grpc_error_status::status(Reason::Internal, error.to_string()))?;

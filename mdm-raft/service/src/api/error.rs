@@ -41,6 +41,7 @@ pub(super) fn from_rejection(error: &proto::Error) -> Status {
         ErrorCode::OutcomeForgotten => Reason::OutcomeForgotten,
         ErrorCode::NoCapacity => Reason::NoCapacity,
         ErrorCode::ReportFirst => Reason::ReportFirst,
+        ErrorCode::NotAllowed => Reason::NotAllowed,
         ErrorCode::NotBootstrapped => return grpc_error_status::overloaded(message, BOOTSTRAP_RETRY_MS),
         ErrorCode::Unspecified => Reason::Internal,
     };

@@ -21,6 +21,7 @@ mod middleware;
 mod nvme;
 mod pagination;
 mod pg_reconfiguration;
+mod projects;
 mod recovery;
 pub(crate) mod relay;
 mod replication;
@@ -49,10 +50,11 @@ use pflex_proto::{
         discovery_server::DiscoveryServer, gateways_server::GatewaysServer, hosts_server::HostsServer,
         insight_server::InsightServer, joining_server::JoiningServer, lists_server::ListsServer,
         liveness_server::LivenessServer, log_filters_server::LogFiltersServer, nodes_server::NodesServer,
-        placement_server::PlacementServer, process_server::ProcessServer, properties_server::PropertiesServer,
-        recovery_server::RecoveryServer, refused_tokens_server::RefusedTokensServer,
-        relocation_server::RelocationServer, replication_workers_server::ReplicationWorkersServer,
-        replications_server::ReplicationsServer, sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
+        placement_server::PlacementServer, process_server::ProcessServer, projects_server::ProjectsServer,
+        properties_server::PropertiesServer, recovery_server::RecoveryServer,
+        refused_tokens_server::RefusedTokensServer, relocation_server::RelocationServer,
+        replication_workers_server::ReplicationWorkersServer, replications_server::ReplicationsServer,
+        sessions_server::SessionsServer, snapshots_server::SnapshotsServer,
         temporary_mappings_server::TemporaryMappingsServer, tokens_server::TokensServer,
         topology_server::TopologyServer, transfer_workers_server::TransferWorkersServer, users_server::UsersServer,
         vitals_server::VitalsServer, volume_keys_server::VolumeKeysServer, work_server::WorkServer,
@@ -97,6 +99,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(cluster::autopilot::run(api.clone()));
     tokio::spawn(recovery::former_mdms::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
+    tokio::spawn(health::events::export(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
     tokio::spawn(volume_backup::run(api.clone()));
     tokio::spawn(replication::assign_workers(api.clone()));
@@ -128,6 +131,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
         VolumeKeysServer: MAX_SMALL_REQUEST_BYTES,
         ListsServer: MAX_SMALL_REQUEST_BYTES,
         TopologyServer: MAX_SMALL_REQUEST_BYTES,
+        ProjectsServer: MAX_SMALL_REQUEST_BYTES,
         NodesServer: MAX_SMALL_REQUEST_BYTES,
         AlertsServer: MAX_LIST_REQUEST_BYTES,
         VitalsServer: MAX_SMALL_REQUEST_BYTES,

@@ -22,6 +22,7 @@ use pflex_proto::{
 use tonic::{Request, Response, Status};
 
 use super::{Api, convert, error};
+use crate::api::auth::access_control::Caller;
 use crate::liveness::Resync;
 
 #[tonic::async_trait]
@@ -79,11 +80,15 @@ impl Work for Api {
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsReply> {
         let ListSnapshotsRequest { stale, volume } = request.into_inner();
+        let scope = Caller::sight();
         let (_, rows) = self
             .read_copy(stale, |state| match volume.as_str() {
-                "" => Ok(state.all_snapshots().map(snapshot_row).collect()),
+                "" => Ok(state.all_snapshots().filter(|it| scope.sees(&it.project)).map(snapshot_row).collect()),
                 name => {
-                    let volume = state.volume_by_name(name).ok_or_else(|| error::not_found("volume", name))?;
+                    let volume = state
+                        .volume_by_name(name)
+                        .filter(|it| scope.sees(&it.project))
+                        .ok_or_else(|| error::not_found("volume", name))?;
                     Ok::<_, Status>(state.snapshots_of(volume).map(snapshot_row).collect())
                 }
             })

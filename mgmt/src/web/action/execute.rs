@@ -104,7 +104,7 @@ pub(crate) async fn run(
     params: &ActionParams,
     query: &ActionParams,
 ) -> Result<Done, ActionError> {
-    if !viewer.has_role(action.role) {
+    if !viewer.may_perform(action) {
         return Err(ActionError::InsufficientRole);
     }
     let unknown = unknown_fields(action, params, query)?;
@@ -131,7 +131,7 @@ pub(crate) async fn run(
 
 /// Returns what a browser user must confirm before the action is performed, if anything.
 pub(crate) async fn risk(action: &Action, app: &App, viewer: &Viewer, params: &ActionParams) -> Option<String> {
-    if !viewer.has_role(action.role) {
+    if !viewer.may_perform(action) {
         return None;
     }
     for check in [action.question, action.risk].into_iter().flatten() {

@@ -45,6 +45,15 @@ pub(super) const ACTIONS: &[Action] = &[
     .risk(|call| Box::pin(lost_writes(call)))
     .run(|call| Box::pin(map(call))),
     Action::new(
+        "volumes/limit-all",
+        PAGE,
+        "Limit the volume",
+        "Each present and future mapping gets these limits. An empty limit is left unchanged.",
+    )
+    .fields(&[VOLUME, IOPS, BANDWIDTH])
+    .group(GROUP)
+    .run(|call| Box::pin(limit(call, false))),
+    Action::new(
         "volumes/limit",
         PAGE,
         "Limit a client",
@@ -53,7 +62,7 @@ pub(super) const ACTIONS: &[Action] = &[
     .fields(&[VOLUME, MAPPED_CLIENT, IOPS, BANDWIDTH])
     .group(GROUP)
     .prefill(|subject| Box::pin(mapped_clients(subject, true)))
-    .run(|call| Box::pin(limit(call))),
+    .run(|call| Box::pin(limit(call, true))),
     Action::new(
         "volumes/unmap",
         PAGE,
@@ -96,14 +105,15 @@ async fn unmap(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
     Ok(Done::new(message + &pending_revocation_note(&reply)))
 }
 
-async fn limit(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (volume, sdc) = (params.text("volume")?, params.text("client")?);
+async fn limit(Call { caller, params, .. }: Call<'_>, has_client: bool) -> Result<Done, ActionError> {
+    let (volume, sdc) = (params.text("volume")?, if has_client { params.text("client")? } else { String::new() });
     let (iops_limit, bandwidth_limit) = limits(params)?;
     if iops_limit.or(bandwidth_limit).is_none() {
         let message = "`iops` and `bandwidth` are missing; give at least one";
         return Err(ActionError::worded("iops", message, "give at least one of the two limits"));
     }
-    let done = Done::new(format!("The limits of volume {volume} on {sdc} were applied."));
+    let on = if has_client { format!(" on {sdc}") } else { String::new() };
+    let done = Done::new(format!("The limits of volume {volume}{on} were applied."));
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
     mdm_write!(caller, Admin.limit_mapping(request))?;
     Ok(done)

@@ -65,7 +65,7 @@ pub(crate) fn actions_for(list: List, row: &[Cell], app: &App, viewer: &Viewer) 
     let name = row.first().map(Cell::text).unwrap_or_default();
     let subject = Subject::new(list, &name, row, app, viewer);
     let mut offered: Vec<_> = actions()
-        .filter(|action| action.location.list() == list && viewer.has_role(action.role))
+        .filter(|action| action.location.list() == list && viewer.may_perform(action))
         .filter(|action| (action.is_in_row)(&subject) && (action.applies)(&subject))
         .collect();
     offered.sort_by_key(|action| action.is_destructive());

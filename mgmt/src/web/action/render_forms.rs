@@ -25,7 +25,7 @@ pub(crate) async fn forms(location: FormLocation, name: &str, row: &[Cell], app:
         (FormLocation::List(page), FormLocation::List(own)) => own == page || page.sections().contains(&own),
         (page, own) => own == page,
     };
-    allowed.extend(actions().filter(|action| is_here(action) && viewer.has_role(action.role)));
+    allowed.extend(actions().filter(|action| is_here(action) && viewer.may_perform(action)));
     // A list's page leads with the actions that create something, and among those with a new, empty volume.
     let creates = |action: &Action| action.creates.is_some() && name.is_empty();
     allowed.sort_by_key(|action| {

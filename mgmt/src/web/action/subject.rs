@@ -42,7 +42,7 @@ impl<'a> Subject<'a> {
             app,
             viewer,
             name,
-            poll: app.monitor.view().poll.clone().unwrap_or_default(),
+            poll: viewer.view(app).poll.clone().unwrap_or_default(),
             list,
             row,
             volume: OnceCell::new(),

@@ -1,9 +1,9 @@
 //! Actions on users and API keys.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{keys::UserChange, mdm_read, mdm_write};
 use pflex_proto::pb::{
     ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, ListKeysRequest,
-    UserRole, UserRow,
+    ListRequest, UserRole, UserRow,
 };
 use tonic::Code;
 
@@ -20,6 +20,7 @@ const KEYS: FormLocation = FormLocation::List(List::Keys);
 const NEW_NAME: Field = field("name", "Name", FieldKind::NewName);
 const USER: Field = field("name", "User", FieldKind::Existing);
 const PASSWORD: Field = field("password", "New password", FieldKind::Password);
+const PROJECT: Field = field("project", "Project", FieldKind::Optional).hint("Empty is the whole cluster");
 const ROLE: Field = field(
     "role",
     "Role",
@@ -33,7 +34,7 @@ const ROLE: Field = field(
 pub(super) const ACTIONS: &[Action] = &[
     Action::new("users/create", USERS, "Add a user", "The user logs in with this name and password.")
         .admin()
-        .fields(&[NEW_NAME, PASSWORD, ROLE])
+        .fields(&[NEW_NAME, PASSWORD, ROLE, PROJECT])
         .creates(List::Users)
         .run(|call| Box::pin(create_user(call))),
     Action::new("users/set-password", USERS, "Set a password", "Ends all of the user's sessions.")
@@ -47,6 +48,7 @@ pub(super) const ACTIONS: &[Action] = &[
         .fields(&[USER, ROLE])
         .in_rows()
         .prefill(|subject| Box::pin(users_with_roles(subject)))
+        .ask(|call| Box::pin(async move { dependants(call, UserChange::Role(role(call.params).ok()?)).await }))
         .run(|call| Box::pin(set_role(call))),
     Action::new("users/disable", USERS, "Disable", "The user cannot log in, and all sessions and keys stop working.")
         .admin()
@@ -54,6 +56,7 @@ pub(super) const ACTIONS: &[Action] = &[
         .destructive()
         .in_rows_when(|subject| subject.cell("state") != "disabled")
         .prefill(|subject| Box::pin(users(subject, |user| !user.disabled)))
+        .ask(|call| Box::pin(dependants(call, UserChange::End)))
         .run(|call| Box::pin(set_disabled(call, true))),
     Action::new("users/enable", USERS, "Enable", "The user can log in again.")
         .admin()
@@ -67,6 +70,7 @@ pub(super) const ACTIONS: &[Action] = &[
         .destructive()
         .in_rows()
         .prefill(|subject| Box::pin(users(subject, |_| true)))
+        .ask(|call| Box::pin(dependants(call, UserChange::End)))
         .run(|call| Box::pin(delete_user(call))),
     Action::new(
         "keys/create",
@@ -75,7 +79,13 @@ pub(super) const ACTIONS: &[Action] = &[
         "A program that sends the key has the permissions of its role. The key is shown only once.",
     )
     .admin()
-    .fields(&[NEW_NAME, ROLE, field("days", "Validity in days", FieldKind::Number).hint("0 never expires")])
+    .fields(&[
+        NEW_NAME,
+        ROLE,
+        field("days", "Validity in days", FieldKind::Number).hint("0 never expires"),
+        PROJECT,
+        field("shared", "Belongs to no user, and so outlives your account", FieldKind::Flag),
+    ])
     .creates(List::Keys)
     .returns(&[("key", "The secret, which is not shown again")])
     .run(|call| Box::pin(create_key(call))),
@@ -107,9 +117,24 @@ async fn keys(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     Ok(Prefill::default().choices("name", keys.into_iter().map(|key| key.name)))
 }
 
-async fn create_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+async fn dependants(call: Call<'_>, change: UserChange) -> Option<String> {
+    call.caller.dependent_keys(call.params.raw("name").trim(), change).await.ok()?
+}
+
+/// Returns the field `project`. Fails on MDMs that would ignore it, and so grant the whole cluster.
+pub(super) async fn project(Call { caller, params, .. }: Call<'_>) -> Result<String, ActionError> {
+    let name = params.raw("project").trim().to_owned();
+    if !name.is_empty() {
+        let found = mdm_read!(caller, Projects.list(ListRequest { stale: false, name: name.clone() }));
+        found.map_err(|error| ActionError::from(error).at_if(Code::NotFound, "project"))?;
+    }
+    Ok(name)
+}
+
+async fn create_user(call @ Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, password, role) = (params.text("name")?, password(params)?, role(params)?.into());
-    let request = CreateUserRequest { name: name.clone(), password, role, ..Default::default() };
+    let request =
+        CreateUserRequest { name: name.clone(), password, role, project: project(call).await?, request: None };
     mdm_write!(caller, Users.create_user(request))?;
     Ok(Done::new(format!("User {name} was created.")).object(name))
 }
@@ -144,9 +169,16 @@ async fn delete_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, Acti
     Ok(Done::new(format!("User {name} and their API keys were deleted.")))
 }
 
-async fn create_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+async fn create_key(call @ Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let (name, valid_ms) = (params.text("name")?, params.number::<u64>("days")?.saturating_mul(DAY_MS));
-    let request = CreateKeyRequest { name: name.clone(), role: role(params)?.into(), valid_ms, ..Default::default() };
+    let request = CreateKeyRequest {
+        name: name.clone(),
+        role: role(params)?.into(),
+        valid_ms,
+        shared: params.flag("shared")?,
+        project: project(call).await?,
+        request: None,
+    };
     let key = mdm_write!(caller, Users.create_key(request))?.key;
     Ok(Done::new(format!("Copy this key now, it is not shown again: {key}")).value("key", key).object(name))
 }

@@ -117,7 +117,7 @@ async fn respond(
     if !viewer.is_csrf_valid(form.raw("csrf")) {
         return refuse(StatusCode::FORBIDDEN, &ActionError::Csrf.to_string());
     }
-    if !viewer.has_role(bulk.action().role) {
+    if !viewer.may_perform(bulk.action()) {
         return refuse(StatusCode::FORBIDDEN, &ActionError::InsufficientRole.to_string());
     }
     if names.is_empty() || names.len() > MAX_OBJECTS {

@@ -22,7 +22,7 @@ pub(super) const MAX_OBJECTS: usize = ROWS_PER_PAGE;
 
 /// Renders the buttons of the bulk actions that the viewer's role allows; `None` if there are none.
 pub(crate) fn bar(list: List, viewer: &Viewer) -> Option<Markup> {
-    let allowed = BULK_ACTIONS.iter().filter(|bulk| bulk.list == list && viewer.has_role(bulk.action().role));
+    let allowed = BULK_ACTIONS.iter().filter(|bulk| bulk.list == list && viewer.may_perform(bulk.action()));
     let allowed: Vec<_> = allowed.collect();
     let first = allowed.first()?;
     Some(html! {

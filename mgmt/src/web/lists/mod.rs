@@ -30,7 +30,7 @@ use storage_rows::RowContext;
 use table::Table;
 
 use super::App;
-use crate::login::Viewer;
+use crate::{cluster::Caller, login::Viewer};
 
 /// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
@@ -67,7 +67,7 @@ pub(crate) enum List {
 }
 
 impl List {
-    pub(crate) const ALL: [Self; 33] = [
+    pub(crate) const ALL: [Self; 34] = [
         Self::Alerts,
         Self::Volumes,
         Self::Pools,
@@ -94,6 +94,7 @@ impl List {
         Self::FAULT_SETS,
         Self::JOIN_TOKENS,
         Self::SETTINGS,
+        Self::PROJECTS,
         Self::BACKUPS,
         Self::BACKUP_TARGETS,
         Self::BACKUP_JOBS,
@@ -313,11 +314,21 @@ impl List {
         Ok(self.table(app, viewer, "").await?.filter_and_sort(&query))
     }
 
+    /// Fetches at least the rows that match `query`. Only the events are too many to fetch them all.
+    pub(crate) async fn searched_table(
+        self,
+        app: &App,
+        viewer: &Viewer,
+        query: &table::Query,
+    ) -> Result<Table, MdmError> {
+        if self == Self::Events { events(&viewer.caller, query).await } else { self.table(app, viewer, "").await }
+    }
+
     /// Fetches all rows of this console list, or only the row of the object `name`. An unknown name yields the
     /// cluster's error.
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned() });
-        let view = app.monitor.view();
+        let view = viewer.view(app);
         let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;
         let with_labels = |labels| RowContext::new(&poll, &view.stats, labels);
@@ -380,11 +391,7 @@ impl List {
                     view.alerts.iter().map(alert_row).collect()
                 }
             },
-            Self::Events => {
-                let request = ListEventsRequest { limit: MAX_EVENTS, ..Default::default() };
-                let events = mdm_read!(caller, Insight.events(request))?.events;
-                events.iter().rev().map(event_row).collect()
-            }
+            Self::Events => return events(caller, &table::Query::default()).await,
             Self::Users => {
                 let users = mdm_read!(caller, Users.list_users(ListUsersRequest::default()))?.users;
                 users.iter().map(user_row).collect()
@@ -425,4 +432,17 @@ impl List {
         };
         Ok(Table { columns: self.columns(), rows, warning })
     }
+}
+
+/// Fetches the newest events that contain the query's text. An export has all, and so has a search for a time or a
+/// revision, which the MDM cannot match.
+async fn events(caller: &Caller, query: &table::Query) -> Result<Table, MdmError> {
+    let is_numeric = query.q.starts_with(|c: char| c.is_ascii_digit());
+    let limit = if is_numeric || query.format == "csv" { u32::MAX } else { MAX_EVENTS };
+    let text = if is_numeric { String::new() } else { query.q.clone() };
+    let reply = caller.events(ListEventsRequest { limit, text, ..Default::default() }).await?;
+    let warning = reply.more.then(|| {
+        format!("these are the newest {} events; search by text or date, or export all as CSV", reply.events.len())
+    });
+    Ok(Table { columns: rows::EVENT_COLUMNS, rows: reply.events.iter().rev().map(event_row).collect(), warning })
 }

@@ -160,6 +160,7 @@ rows! {
         "sessions", "Sessions": INTEGER = user.sessions,
         "keys", "Keys": INTEGER = user.keys,
         "created_at", "Created": TIME = user.created_at_ms,
+        "project", "Project": TEXT = &user.project,
     }
 
     pub(super) KEY_COLUMNS, fn key_row(key: &KeyRow) {
@@ -168,6 +169,7 @@ rows! {
         "user", "Created by": TEXT = &key.user,
         "valid_for", "Valid for": DURATION = key.valid_ms,
         "created_at", "Created": TIME = key.created_at_ms,
+        "project", "Project": TEXT = &key.project,
     }
 
     pub(super) PG_COLUMNS, fn pg_row(pg: &Pg, known: &HashMap<u32, (&str, &Device)>, poll: &ClusterPoll) {

@@ -40,7 +40,7 @@ pub(crate) async fn of_pool(app: &App, viewer: &Viewer, name: &str) -> Result<(T
         reply => reply?,
     };
     omit_snapshots(&mut reply.volumes);
-    let view = app.monitor.view();
+    let view = viewer.view(app);
     let poll = view.poll.clone().unwrap_or_default();
     let context = RowContext::new(&poll, &view.stats, Labels::new(reply.properties));
     let rows = reply.volumes.iter().map(|volume| storage_rows::volume(volume, &context)).collect();

@@ -38,6 +38,7 @@ rows! {
         "health", "Health": TEXT = context.volume_health(volume),
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "project", "Project": TEXT = &volume.project,
     }
 
     pub(super) POOL_COLUMNS, fn pool(row: &PoolRow, pool: &Pool, context: &RowContext<'_>) {
@@ -139,6 +140,7 @@ rows! {
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
         "labels", "Labels": TEXT = context.labels.cell(sdc.id),
+        "project", "Project": TEXT = &sdc.project,
     }
 }
 

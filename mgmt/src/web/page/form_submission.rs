@@ -42,7 +42,7 @@ pub(crate) async fn form_page(
     let Some(action) = find(&path).filter(|action| action.location != FormLocation::Alert) else {
         return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
     };
-    if !viewer.has_role(action.role) {
+    if !viewer.may_perform(action) {
         let why = ActionError::InsufficientRole.to_string();
         return layout::error_page(StatusCode::FORBIDDEN, "Permission denied", &why);
     }
@@ -96,7 +96,7 @@ pub(crate) async fn perform(
         Err(ActionError::Cluster(error)) if is_logged_out(&error) => mdm_error_page(&error),
         Err(refusal) => {
             // A forged request gets no form: the user would be one click from submitting another site's values.
-            let can_retry = is_genuine && viewer.has_role(action.role) && action.location != FormLocation::Alert;
+            let can_retry = is_genuine && viewer.may_perform(action) && action.location != FormLocation::Alert;
             let content = if can_retry {
                 let row = object_row(action, &app, &viewer, &given).await.ok().flatten().unwrap_or_default();
                 html! { (context(action, &row)) (single_form(action, &row, &app, &viewer, &given, Some(&refusal)).await) }

@@ -12,7 +12,10 @@ use crate::{
     cluster::ClusterView,
     formatting,
     login::Viewer,
-    web::{App, lists::rows::role_name},
+    web::{
+        App,
+        lists::{List, rows::role_name},
+    },
 };
 
 /// Leading characters of the cluster's id that identify it in the header.
@@ -28,7 +31,7 @@ pub(crate) struct Page<'a> {
 
 /// Renders a whole console page, with its header and menu, for a logged-in user.
 pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
-    let view = app.monitor.view();
+    let view = viewer.view(app);
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
     let open = view.alerts.iter().filter(|alert| alert.acknowledged.is_none()).count();
     let cluster = view.poll.as_ref().and_then(|poll| cluster_name(&poll.status));
@@ -42,17 +45,17 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
                 }
                 span #cluster data-live { @if let Some(name) = &cluster { "cluster " strong { (name) } } }
             }
-            (menu(page.menu_path, open, |list| viewer.has_role(list.role())))
+            (menu(page.menu_path, open, |list| viewer.may_view(list)))
             form.who method="post" action="/logout" {
                 input type="hidden" name="csrf" value=(viewer.csrf());
                 span #zone { "Times in UTC" }
-                span { (viewer.name) " · " (role_name(viewer.role)) }
+                span { (viewer.name) " · " (role_name(viewer.role)) @if let Some(project) = &viewer.project { " · " (project.name) } }
                 button.plain { "Log out" }
             }
         } }
         // The overview page omits this health line, because it has its own, larger health display.
         @if page.menu_path != "/" {
-            section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view)) }
+            section #verdict .verdict-line data-live aria-label="Cluster health" { (health_line(&view, viewer.may_view(List::Alerts))) }
         }
         p #unheard .notice.bad role="alert" hidden { "The console is not responding; this page may be out of date." }
         main #main tabindex="-1" {
@@ -90,7 +93,7 @@ fn tab_health(is_unresponsive: bool, health: &str) -> (&'static str, &'static st
 }
 
 /// Renders the one-line cluster health summary at the top of console pages.
-fn health_line(view: &ClusterView) -> Markup {
+fn health_line(view: &ClusterView, viewer_has_alerts: bool) -> Markup {
     let health = view.poll.as_ref().map_or("", |reading| reading.health());
     html! {
         @if let Some((since_ms, why)) = &view.unresponsive {
@@ -103,7 +106,8 @@ fn health_line(view: &ClusterView) -> Markup {
             span class={ "state " (crate::web::lists::table::Tone::from_state(health).class()) } { (health) }
             @match view.alerts.first() {
                 Some(alert) => { " " (prose(&alert.finding.object)) ": " (prose(&alert.finding.text)) },
-                None => " No open alerts.",
+                None if viewer_has_alerts => " No open alerts.",
+                None => "",
             }
         }
     }

@@ -40,17 +40,17 @@ pub(crate) async fn list(
     viewer: Viewer,
     Query(mut query): Query<table::Query>,
 ) -> Response {
-    if matches!(list, List::Members | List::Rebuilds) && app.monitor.view().unresponsive.is_some() {
+    if matches!(list, List::Members | List::Rebuilds) && viewer.view(&app).unresponsive.is_some() {
         return page_without_leader(list, &app, &viewer);
     }
     if query.sort.is_empty() {
         list.default_sort().clone_into(&mut query.sort);
     }
-    let table = match list.table(&app, &viewer, "").await {
+    let table = match list.searched_table(&app, &viewer, &query).await {
         Ok(table) => table.filter_and_sort(&query),
         Err(error) => return unreadable_page(list, &app, &viewer, &error),
     };
-    let view = app.monitor.view();
+    let view = viewer.view(&app);
     // A webhook URL may contain a secret, so only administrators see it.
     let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
         Some(app.notifier.destinations().await)
@@ -68,7 +68,7 @@ pub(crate) async fn list(
             h1 { (list.title()) }
             @if !list.related().is_empty() {
                 nav.related aria-label="Related pages" { @for other in list.related() {
-                    @if viewer.has_role(other.role()) { a href=(other.path()) { (other.title()) } }
+                    @if viewer.may_view(*other) { a href=(other.path()) { (other.title()) } }
                 } }
             }
         }

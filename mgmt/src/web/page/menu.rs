@@ -46,6 +46,7 @@ const GROUPS: [(&str, &[Entry]); 5] = [
         &[
             ("/cluster", "M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM7 6l-3 4M9 6l3 4"),
             ("/users", "M8 2a3 3 0 1 0 .01 0M2.5 14a5.5 4 0 0 1 11 0"),
+            ("/projects", "M1.5 3h5L8 5h6.5v8h-13z"),
         ],
     ),
 ];
@@ -57,6 +58,8 @@ pub(super) fn menu(path: &str, open_alerts: usize, may_view: impl Fn(List) -> bo
     let link = |(href, icon): Entry| {
         let title = match list_at(href) {
             Some(list) => may_view(list).then_some(list.title())?,
+            // Like the alerts, these two are about the whole cluster.
+            None if !may_view(List::Alerts) => return None,
             None if href == "/" => "Overview",
             None => "Why",
         };
@@ -73,7 +76,7 @@ pub(super) fn menu(path: &str, open_alerts: usize, may_view: impl Fn(List) -> bo
     html! {
         nav aria-label="Pages" {
             @for (title, entries) in GROUPS {
-                @if !title.is_empty() { span.menu-group { (title) } }
+                @if !title.is_empty() && entries.iter().any(|entry| link(*entry).is_some()) { span.menu-group { (title) } }
                 @for entry in entries.iter().copied().filter_map(&link) { (entry) }
             }
             @for entry in others.filter_map(|list| link((list.path(), SLIDERS_ICON))) { (entry) }

@@ -58,7 +58,7 @@ pub(crate) async fn object(
     let events = ListEventsRequest { object: object.clone(), limit: recent_events::WINDOW, ..Default::default() };
     let events = mdm_read!(viewer.caller, Insight.events(events));
     let events = events.map(|reply| event_list(&recent_events::select(reply.events, MAX_EVENTS)));
-    let view = app.monitor.view();
+    let view = viewer.view(&app);
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
     let volume = match list {
@@ -71,6 +71,7 @@ pub(crate) async fn object(
     let contents = contents_section::section(list, &name, &app, &viewer).await;
     let explanation = match list {
         List::Offsite(_) => Ok(offsite_sections::reasons(&object, &known.status.reasons)),
+        _ if viewer.project.is_some() => Ok(offsite_sections::reasons(&object, &known.status.reasons)),
         _ => render_explanation(&viewer, &object).await,
     };
     // A device's name is a bare number.

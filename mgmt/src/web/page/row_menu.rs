@@ -41,7 +41,7 @@ impl RowMenu {
 
     /// Adds the action at `path` on `object`, if the viewer's role allows it. `choice` preselects a second field.
     pub(crate) fn add(&mut self, path: &str, object: &str, choice: Option<(&str, &str)>, viewer: &Viewer) {
-        if let Some(action) = action::find(path).filter(|action| viewer.has_role(action.role)) {
+        if let Some(action) = action::find(path).filter(|action| viewer.may_perform(action)) {
             let choice = choice.map(|(field, value)| format!("&{field}={}", percent_encode(value)));
             self.0.push((action, action.form_url(object) + &choice.unwrap_or_default()));
         }

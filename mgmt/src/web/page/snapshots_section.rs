@@ -96,6 +96,7 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
     members.push(volume.clone());
     let fresh: HashSet<_> = members.iter().map(|member| member.id).collect();
     let records = poll.map.volumes.of_tree(VtreeId(volume.vtree_id)).filter_map(|info| info.layers.record.as_deref());
+    let records = records.filter(|record| viewer.project.as_ref().is_none_or(|own| own.name == record.project));
     let others = records.filter(|it| it.snapshot_of != volume.id && !is_internal(&it.name));
     // Only the MDM's lists tell whether a snapshot still belongs to the schedule that took it.
     members.extend(others.filter(|it| !fresh.contains(&it.id)).map(|it| Volume { policy_id: 0, ..it.clone() }));

@@ -12,7 +12,11 @@ mod report_filter_change_to_mdm;
 use std::{io, sync::Arc, sync::OnceLock};
 
 use tracing_subscriber::{
-    EnvFilter, Layer, Registry, filter::LevelFilter, fmt, layer::SubscriberExt as _, reload,
+    EnvFilter, Layer, Registry,
+    filter::{LevelFilter, filter_fn},
+    fmt,
+    layer::SubscriberExt as _,
+    reload,
     util::SubscriberInitExt as _,
 };
 
@@ -24,6 +28,9 @@ pub use filter_service::{ThisProcess, answer, service};
 use line_with_trace_id::WithTrace;
 use rate_limit::RateLimit;
 pub use report_filter_change_to_mdm::Reporter;
+
+/// The log target of the cluster's events. They are never rate-limited, and go only to the collector.
+pub const AUDIT_TARGET: &str = "pflex_audit";
 
 /// The default log filter. A member that misses heartbeats is a health finding; openraft would warn of each one.
 const DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat::failure_log=error";
@@ -60,6 +67,7 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     } else {
         lines.event_format(WithTrace::text(fmt::format().with_ansi(false))).boxed()
     };
+    let lines = lines.with_filter(filter_fn(|line| line.target() != AUDIT_TARGET)).boxed();
     let outputs = [lines].into_iter().chain(records.map(otlp_bridge::layer)).collect::<Vec<_>>();
     if tracing_subscriber::registry().with(filter).with(RateLimit::default()).with(outputs).try_init().is_ok() {
         drop(FILTER.set(handle));

@@ -48,7 +48,7 @@ impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         // Debug and trace lines are never limited: they appear only on request, and then all are wanted.
-        if *metadata.level() > Level::INFO || metadata.target() == module_path!() {
+        if *metadata.level() > Level::INFO || [module_path!(), super::AUDIT_TARGET].contains(&metadata.target()) {
             return true;
         }
         let site = CallSite::from_metadata(metadata);

@@ -235,9 +235,17 @@ impl Scheduler {
     ) -> Option<Body> {
         let (name, now_ms) = (context.name(number), context.clocks.log.get());
         let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut counts = BTreeMap::new();
         for volume in missing {
             let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(context.state, volume.pool));
-            match context.state.snapshots().snapshot_obstacle(volume, &name).or_else(|| of_pool.clone()) {
+            // One project's limit must not fail the barrier of the others.
+            let of_project = || {
+                let count = counts.entry(&volume.project).or_insert(0);
+                *count += 1;
+                context.state.projects().snapshot_obstacle(&volume.project, *count)
+            };
+            let of_volume = context.state.snapshots().snapshot_obstacle(volume, &name);
+            match of_volume.or_else(|| of_pool.clone()).or_else(of_project) {
                 Some(obstacle) => blocked.push((*volume, obstacle)),
                 None => ready.push(*volume),
             }

@@ -9,6 +9,7 @@ mod health;
 mod internal_volumes;
 mod nvme;
 mod pg;
+mod projects;
 mod rebuild;
 mod recovery;
 mod replication;
@@ -136,6 +137,7 @@ impl State {
         self.recovery_mut().adopt_late_trees();
         self.recovery_mut().drop_reports_of_served_pgs();
         self.drop_orphaned_properties();
+        self.projects_mut().add_missing();
         self.refresh_names();
         self.replications_mut().repair_replications_after_recovery();
         self.replications_mut().advance_standbys();
@@ -150,9 +152,12 @@ impl State {
 
     /// Executes the command's body, without checking whether it is a retry.
     fn execute(&mut self, context: Context, command: &Command) -> Outcome {
+        // Before ids are replaced, so that a refusal does not tell the name of another project's object.
+        let allowed = self.projects().authorize(command);
         let command = &*self.admin().with_names(command);
-        let answer = match self.dispatch(context, command) {
+        let answer = match allowed.and_then(|()| self.dispatch(context, command)) {
             Ok(answer) => {
+                self.projects_mut().adopt_created(&command.project);
                 self.erasure_mut().cancel_stalled_holder_moves();
                 if let Some(body) = &command.body {
                     self.audit_mut().record_event(context, command, body);
@@ -187,7 +192,7 @@ impl State {
         }
         match body {
             Body::BootstrapCluster(_) => unreachable!("handled above"),
-            Body::OpenClientSession(open) => self.sessions_mut().open_session(context, open),
+            Body::OpenClientSession(open) => self.sessions_mut().open_session(context, open, &command.project),
             Body::CloseClientSession(_) => self.sessions_mut().close_session(command),
             Body::RegisterComponent(register) => self.topology_mut().register(context, register),
             Body::SetComponentStatus(status) => self.health_mut().set_status(context, status),
@@ -209,10 +214,13 @@ impl State {
             Body::RemoveDevice(remove) => self.topology_mut().remove_device(remove),
             Body::CreateFaultSet(create) => self.topology_mut().create_fault_set(create),
             Body::AssignDevice(assign) => self.topology_mut().assign_device(assign),
-            Body::CreateVolume(create) => self.volumes_mut().create_volume(context, create),
+            Body::CreateVolume(create) => self.volumes_mut().create_volume(context, create, &command.project),
             Body::ResizeVolume(resize) => self.volumes_mut().resize_volume(resize),
             Body::RewrapKeys(rewrap) => self.volumes_mut().rewrap_keys(context, rewrap),
-            Body::MapVolume(map) => self.volumes_mut().map_volume(context, map),
+            Body::MapVolume(map) => {
+                let map = self.volumes().with_default_limits(map);
+                self.volumes_mut().map_volume(context, &map)
+            }
             Body::MapVolumeIf(map) => self.admin_mut().map_volume_if(context, map),
             Body::SetAccessLimit(set) => self.admin_mut().set_access_limit(set),
             Body::SetLabels(set) => self.admin_mut().set_labels(set),
@@ -293,13 +301,25 @@ impl State {
             Body::DeletePolicy(delete) => self.snapshots_mut().delete_policy(delete),
             Body::FollowPolicy(follow) => self.snapshots_mut().assign_policy(follow),
             Body::RunTick(run) => self.snapshots_mut().run_tick(context, run),
-            Body::CreateUser(create) => self.accounts.create_user(context, create),
-            Body::ChangeUser(change) => self.accounts.change_user(change),
+            Body::SetProject(set) => self.projects_mut().set(set),
+            Body::DeleteProject(delete) => self.projects_mut().delete(context, delete),
+            Body::AssignProject(assign) => self.projects_mut().assign(assign),
+            Body::CreateUser(create) => {
+                self.projects().named_or_none(&create.project)?;
+                self.accounts.create_user(context, create)
+            }
+            Body::ChangeUser(change) => {
+                self.projects().named_or_none(change.project())?;
+                self.accounts.change_user(change)
+            }
             Body::DeleteUser(delete) => self.accounts.delete_user(delete),
             Body::OpenLogin(open) => self.accounts.open_login(context, open),
             Body::RefreshLogin(refresh) => self.accounts.refresh_login(context, refresh),
             Body::EndLogins(end) => self.accounts.end_logins(end),
-            Body::CreateKey(create) => self.accounts.create_key(context, create),
+            Body::CreateKey(create) => {
+                self.projects().named_or_none(&create.project)?;
+                self.accounts.create_key(context, create)
+            }
             Body::DeleteKey(delete) => self.accounts.delete_key(delete),
             Body::CreateLoginCode(create) => self.accounts.create_login_code(context, create),
             Body::CloseAccess(close) => self.auth_mut().set_authentication_required(close),

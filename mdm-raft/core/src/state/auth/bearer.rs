@@ -32,6 +32,8 @@ pub struct AuthenticatedCaller {
     pub until: Option<LogTime>,
     /// When the login or API key was created, by the wall clock.
     pub created_at_ms: u64,
+    /// The project that the caller is confined to; empty for the whole cluster.
+    pub project: String,
 }
 
 /// Why a bearer token was rejected.
@@ -121,17 +123,22 @@ impl feature::Auth {
     }
 
     fn caller_for(&self, credential: &Credential) -> Result<AuthenticatedCaller, BearerRejection> {
-        let (name, most) = match credential.user {
-            None => (OWNER.to_owned(), Role::Admin),
+        let (name, most, project) = match credential.user {
+            None => (OWNER.to_owned(), Role::Admin, ""),
             Some(id) => match self.accounts.users().get(id) {
                 Some(user) if user.disabled => return Err(BearerRejection::Disabled),
-                Some(user) => (user.name.clone(), user.role),
+                Some(user) => (user.name.clone(), user.role, user.project.as_str()),
                 None => return Err(BearerRejection::Unknown),
             },
         };
-        let (name, role, key) = match &credential.kind {
-            CredentialKind::Key { name: key, role } => (format!("key {key} of {name}"), (*role).min(most), Some(key)),
-            CredentialKind::Login { .. } | CredentialKind::Code => (name, most, None),
+        let (name, role, key, project) = match &credential.kind {
+            CredentialKind::Key { name: key, role, project: own } if !own.is_empty() => {
+                (format!("key {key} of project {own}"), *role, Some(key), own.as_str())
+            }
+            CredentialKind::Key { name: key, role, .. } => {
+                (format!("key {key} of {name}"), (*role).min(most), Some(key), project)
+            }
+            CredentialKind::Login { .. } | CredentialKind::Code => (name, most, None, project),
         };
         Ok(AuthenticatedCaller {
             name,
@@ -141,6 +148,7 @@ impl feature::Auth {
             key: key.cloned(),
             until: credential.until,
             created_at_ms: credential.created_at_ms,
+            project: project.to_owned(),
         })
     }
 
@@ -149,10 +157,9 @@ impl feature::Auth {
         self.accounts.credentials().get(id).is_some_and(|one| matches!(one.kind, CredentialKind::Key { .. }))
     }
 
-    /// Returns the user, if any, who opened an exactly-once session. The outer `None` means that the session does not
-    /// exist.
-    pub fn session_user(&self, client: ClientId) -> Option<Option<UserId>> {
-        self.sessions.get(client).map(|session| session.user)
+    /// Returns whether an exactly-once session exists, and was opened by another user or in another project.
+    pub fn is_session_of_another(&self, client: ClientId, user: Option<UserId>, project: &str) -> bool {
+        self.sessions.get(client).is_some_and(|session| session.user != user || session.project != project)
     }
 
     /// Lists the components that registered a non-local address, with that address.

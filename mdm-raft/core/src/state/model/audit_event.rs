@@ -36,6 +36,8 @@ pub struct Event {
     pub who: String,
     /// The audit event's per-object details if its command affected several objects; otherwise empty.
     pub parts: Vec<EventPart>,
+    /// The project whose credentials see the event; empty if none.
+    pub project: String,
 }
 
 /// The part of a multi-object audit event that concerns one object.

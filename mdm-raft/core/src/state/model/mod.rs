@@ -34,7 +34,7 @@ pub use health::{
     metric_history::{ClusterMetrics, HeartbeatLog, Heartbeats},
     scrub::{DeviceFaults, PoolScrub, ScrubFindings},
 };
-pub use pflex_proto::pb::SharedAlerts;
+pub use pflex_proto::pb::{Project, SharedAlerts};
 pub use pg::{Coding, Pg, ServingSet};
 pub use rebuild_job::{Job, JobId, JobKind, JobState, Moment};
 pub use recovery::{

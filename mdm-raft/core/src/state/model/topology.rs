@@ -413,4 +413,6 @@ pub struct Sdc {
     pub nvme_host: Option<super::NvmeHost>,
     /// Set if the client is an NVMe gateway.
     pub nvme_gateway: Option<super::NvmeGateway>,
+    /// The project that owns the client; empty if none does.
+    pub project: String,
 }

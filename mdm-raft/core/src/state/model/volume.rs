@@ -65,6 +65,8 @@ pub struct Volume {
     pub tick: Option<Tick>,
     /// The snapshot's protection from deletion until a deadline, if any.
     pub protected: Option<Protection>,
+    /// The project that owns the volume; empty if none does. Snapshots and clones inherit it.
+    pub project: String,
 }
 
 impl Volume {
@@ -81,6 +83,11 @@ impl Volume {
     /// Returns the bytes provisioned for this volume; 0 for a read-only snapshot, which cannot grow.
     pub const fn provisioned_bytes(&self) -> u64 {
         if self.frozen { 0 } else { self.size.get() }
+    }
+
+    /// Returns what counts against the project's quota. A copy that will replace an existing volume does not.
+    pub fn quota_bytes(&self) -> u64 {
+        if self.snapshot_of.is_some() && self.is_internal() { 0 } else { self.provisioned_bytes() }
     }
 
     /// Returns whether `now` differs only in the `data` field, a change that does not affect IO.

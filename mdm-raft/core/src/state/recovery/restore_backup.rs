@@ -226,6 +226,7 @@ impl State {
             },
             who: "cluster restore".to_owned(),
             parts: Vec::new(),
+            project: String::new(),
         });
         state.backups_mut().reset_backups_after_restore(wall_seconds.saturating_mul(1_000));
         state.refresh_names();

@@ -36,6 +36,7 @@ impl Row for Event {
             object: self.object.clone(),
             what: self.what.clone(),
             who: self.who.clone(),
+            project: self.project.clone(),
             parts: self
                 .parts
                 .iter()
@@ -61,6 +62,7 @@ impl Row for Event {
             object: row.object,
             what: row.what,
             who: row.who,
+            project: row.project,
             parts: row
                 .parts
                 .into_iter()

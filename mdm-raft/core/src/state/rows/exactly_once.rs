@@ -26,6 +26,7 @@ impl Row for Session {
             last_seen_log_ms: self.last_seen.get(),
             low_water: self.low_water.get(),
             kept: self.stored_weight,
+            project: self.project.clone(),
             user: self.user.map_or(0, |user| user.0),
         })
     }
@@ -38,6 +39,7 @@ impl Row for Session {
             last_seen: LogTime(row.last_seen_log_ms),
             low_water: ClientSequence(row.low_water),
             stored_weight: row.kept,
+            project: row.project,
             user: Some(UserId(row.user)).filter(|user| user.0 != 0),
         })
     }

@@ -14,6 +14,7 @@ mod key_encoding;
 mod nodes;
 mod pg;
 mod pg_reports;
+mod project;
 pub mod properties;
 mod rebuild_job;
 pub(super) mod replication;

@@ -27,6 +27,7 @@ impl Row for Policy {
             calendar,
             paused: self.paused,
             secure: self.secure,
+            project: self.project.clone(),
             former_names: self.former_names.iter().map(former).collect(),
         })
     }
@@ -44,7 +45,7 @@ impl Row for Policy {
         let calendar = row.calendar.map(calendar).transpose()?;
         let former = |it: proto::FormerPolicyName| FormerName { name: it.name, last_barrier: BarrierId(it.last_cut) };
         let former_names = row.former_names.into_iter().map(former).collect();
-        let proto::Policy { name, every_minutes, keep, paused, secure, .. } = row;
-        Ok(Self { id, name, every_minutes, keep, last, calendar, paused, secure, former_names })
+        let proto::Policy { name, every_minutes, keep, paused, secure, project, .. } = row;
+        Ok(Self { id, name, every_minutes, keep, last, calendar, paused, secure, former_names, project })
     }
 }

@@ -243,6 +243,7 @@ mod tests {
             paused: true,
             secure: true,
             former_names: vec![FormerName { name: "g".into(), last_barrier: BarrierId(9) }],
+            project: String::new(),
         };
         let policy_key = Policy::encode_key(policy.id);
         assert_eq!(kinds(&policy_key), [false, false, true]);

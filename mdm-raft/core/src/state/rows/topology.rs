@@ -362,6 +362,7 @@ impl Row for Sdc {
             approved: self.approved,
             nvme_host: self.nvme_host.clone(),
             nvme_gateway: self.nvme_gateway.clone(),
+            project: self.project.clone(),
             former_name: self.former_name.clone().unwrap_or_default(),
         })
     }
@@ -375,6 +376,7 @@ impl Row for Sdc {
             approved: row.approved,
             nvme_host: row.nvme_host,
             nvme_gateway: row.nvme_gateway,
+            project: row.project,
             former_name: Some(row.former_name).filter(|name| !name.is_empty()),
         })
     }

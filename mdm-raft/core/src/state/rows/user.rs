@@ -27,6 +27,7 @@ impl Row for User {
             disabled: self.disabled,
             created_at_ms: self.created_at_ms,
             last_login_at_ms: self.last_login_at_ms,
+            project: self.project.clone(),
         })
     }
 
@@ -39,6 +40,7 @@ impl Row for User {
             disabled: row.disabled,
             created_at_ms: row.created_at_ms,
             last_login_at_ms: row.last_login_at_ms,
+            project: row.project,
         })
     }
 }
@@ -65,7 +67,9 @@ impl Row for Credential {
                 let (begun_log_ms, until_log_ms) = (begun.get(), until.get());
                 (Some(proto::Login { refresh_hash: refresh.0.to_vec(), begun_log_ms, until_log_ms }), None)
             }
-            CredentialKind::Key { name, role } => (None, Some(proto::Key { name: name.clone(), role: role.code() })),
+            CredentialKind::Key { name, role, project } => {
+                (None, Some(proto::Key { name: name.clone(), role: role.code(), project: project.clone() }))
+            }
             CredentialKind::Code => (None, None),
         };
         encode_value(&proto::Credential {
@@ -86,7 +90,7 @@ impl Row for Credential {
                 begun: LogTime(login.begun_log_ms),
                 until: LogTime(login.until_log_ms),
             },
-            (None, Some(key)) => CredentialKind::Key { name: key.name, role: role(key.role)? },
+            (None, Some(key)) => CredentialKind::Key { name: key.name, role: role(key.role)?, project: key.project },
             (None, None) => CredentialKind::Code,
             (Some(_), Some(_)) => return Err(invalid_field("credential", "a login and a key")),
         };

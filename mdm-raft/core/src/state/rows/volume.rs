@@ -98,6 +98,7 @@ impl From<&Volume> for proto::Volume {
             taken: volume.created_by_barrier.map_or(0, |barrier| barrier.0),
             policy: volume.policy.map_or(0, |policy| policy.0),
             tick: volume.tick.map(tick_row),
+            project: volume.project.clone(),
             protected: volume.protected.map(|protected| proto::Protection {
                 until_log_ms: protected.until.get(),
                 until_wall_ms: protected.until_wall_ms,
@@ -126,6 +127,7 @@ pub(super) fn volume_of(id: VolumeId, row: proto::Volume) -> Result<Volume, RowE
         created_by_barrier: (row.taken != 0).then_some(BarrierId(row.taken)),
         policy: (row.policy != 0).then_some(PolicyId(row.policy)),
         tick: row.tick.map(tick_of),
+        project: row.project,
         protected: row.protected.map(|protected| Protection {
             until: LogTime(protected.until_log_ms),
             until_wall_ms: protected.until_wall_ms,

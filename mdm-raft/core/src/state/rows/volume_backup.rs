@@ -182,6 +182,7 @@ impl Row for BackupJob {
             run: self.run,
             full: self.full,
             salvage: self.salvage,
+            project: self.project.clone(),
             barrier: self.barrier.map_or(0, |barrier| barrier.0),
             worker: self.worker.map_or(0, SdcId::get),
             created_wall_ms: self.created_wall_ms,
@@ -211,6 +212,7 @@ impl Row for BackupJob {
             run: row.run,
             full: row.full,
             salvage: row.salvage,
+            project: row.project,
             barrier: (row.barrier != 0).then_some(BarrierId(row.barrier)),
             worker: optional(row.worker),
             created_wall_ms: row.created_wall_ms,
@@ -240,6 +242,7 @@ impl Row for FinishedBackupJob {
             done_bytes: self.done_bytes,
             stored_bytes: self.stored_bytes,
             lost: self.lost.clone(),
+            project: self.project.clone(),
         })
     }
 
@@ -265,6 +268,7 @@ impl Row for FinishedBackupJob {
             done_bytes: row.done_bytes,
             stored_bytes: row.stored_bytes,
             lost: row.lost,
+            project: row.project,
         })
     }
 }

@@ -122,8 +122,9 @@ impl feature::Causes {
     }
 
     fn last_event(&self, object: &str, kinds: &[&str]) -> Option<ObjectEvent<'_>> {
-        let mut events =
-            self.find_events(Revision(0), Severity::Info, Some(object)).filter_map(|event| event.for_object(object));
+        let mut events = self
+            .find_events((Revision(0), Revision(u64::MAX)), Severity::Info, Some(object))
+            .filter_map(|event| event.for_object(object));
         events.find(|events| kinds.is_empty() || kinds.contains(&events.kind))
     }
 

@@ -15,12 +15,13 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, convert, error, snapshot::schedules};
+use crate::api::{Api, auth::access_control::Caller, convert, error, projects::sight, snapshot::schedules};
 
 /// Disk fault counters and scrub progress from the latest heartbeats.
 type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
 
-/// Returns the row called `name`, or all rows if `name` is empty. An unknown name is a not-found error.
+/// Returns the row called `name`, or `all` if `name` is empty. A name that the caller does not see is a not-found
+/// error.
 fn select_by_name<'a, T>(
     state: &'a State,
     kind: EntityKind,
@@ -31,7 +32,7 @@ fn select_by_name<'a, T>(
     if name.is_empty() {
         return Ok(all.collect());
     }
-    let found = by_name(state, &state.resolve(kind, name));
+    let found = Caller::sight().entity(state, kind, name).and_then(|_| by_name(state, &state.resolve(kind, name)));
     found.map(|row| vec![row]).ok_or_else(|| error::not_found(kind.label(), name))
 }
 
@@ -50,13 +51,19 @@ impl Api {
     pub(super) async fn pool_rows(&self, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
         let name = request.name;
         let (device_reports, disks) = (self.device_reports(), self.liveness().faults());
-        let row = |state: &State, pool: &Pool| pb::PoolRow {
-            devices_to_follow: self.liveness().devices_pending_split(state, pool),
-            ..pool_row(state, pool, &device_reports, &disks)
+        let scope = Caller::sight();
+        let row = |state: &State, pool: &Pool| {
+            let devices_to_follow = self.liveness().devices_pending_split(state, pool);
+            sight::pool(
+                state,
+                &scope,
+                pb::PoolRow { devices_to_follow, ..pool_row(state, pool, &device_reports, &disks) },
+            )
         };
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, state.all_pools())
+                let all = state.all_pools().filter(|pool| state.projects().may_use(&scope.0, pool.id));
+                select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, all)
                     .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
             })
             .await?;
@@ -65,6 +72,10 @@ impl Api {
 
     pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
         let (name, soft_state) = (request.name, self.soft_state());
+        // A project has no servers. It gets no refusal, because front ends add up their devices.
+        if Caller::sight().is_project() && name.is_empty() {
+            return Ok(pb::ListSdsReply::default());
+        }
         let (_, rows) = self
             .read_copy(request.stale, |state| {
                 let pg_counts = pg_counts_by_server(state);
@@ -84,7 +95,9 @@ impl Api {
         let (name, soft_state) = (request.name, self.soft_state());
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                let rows = select_by_name(state, EntityKind::Sdc, &name, State::sdc_by_name, state.all_sdcs())?;
+                let scope = Caller::sight();
+                let all = state.all_sdcs().filter(|sdc| scope.sees(&sdc.project));
+                let rows = select_by_name(state, EntityKind::Sdc, &name, State::sdc_by_name, all)?;
                 let row = |sdc: &pflex_mdm_core::state::model::Sdc| pb::SdcRow {
                     sdc: Some(convert::sdc(sdc)),
                     status: convert::status_of(
@@ -105,7 +118,8 @@ impl Api {
         let name = request.name;
         let (_, rows) = self
             .read_copy(request.stale, |state| {
-                select_by_name(state, EntityKind::Volume, &name, State::volume_by_name, state.user_volumes())
+                let all = if name.is_empty() { Caller::sight().volumes(state) } else { Vec::new() };
+                select_by_name(state, EntityKind::Volume, &name, State::volume_by_name, all.into_iter())
                     .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })
             .await?;

@@ -10,24 +10,27 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
+    id_in_place_of_name::by_id,
     ids::Revision,
     pb::{self, properties_server},
     rpc::Reply,
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::{Api, error, snapshot::schedules};
+use crate::api::{Api, auth::access_control::Caller, error, projects::sight, snapshot::schedules};
 
 #[tonic::async_trait]
 impl properties_server::Properties for Api {
     async fn list(&self, request: Request<pb::ListPropertiesRequest>) -> Reply<pb::ListPropertiesReply> {
         let request = request.into_inner();
         let (kind, name) = (request.kind(), request.name.as_str());
+        let scope = Caller::sight();
         let rows = |state: &State| -> Result<_, Status> {
             if name.is_empty() {
-                return Ok(state.properties_of_kind(kind).filter_map(|properties| row(state, properties)).collect());
+                let seen = state.properties_of_kind(kind).filter(|properties| scope.sees_entity(state, properties.of));
+                return Ok(seen.filter_map(|properties| row(state, properties)).collect());
             }
-            let entity = state.entity(kind, name).ok_or_else(|| error::not_found(kind.label(), name))?;
+            let entity = scope.entity(state, kind, name).ok_or_else(|| error::not_found(kind.label(), name))?;
             Ok(state.properties_of(entity).into_iter().filter_map(|properties| row(state, properties)).collect())
         };
         let (_, rows) = self.read_copy(request.stale, rows).await?;
@@ -97,6 +100,7 @@ impl properties_server::Properties for Api {
     async fn await_revocation(&self, request: Request<pb::AwaitRevocationRequest>) -> Reply<pb::AwaitRevocationReply> {
         let pb::AwaitRevocationRequest { volume_id, revision, log_time_ms } = request.into_inner();
         let (_, now) = self.read(false, State::revision).await?;
+        sight::refuse_foreign(self, pb::EntityKind::Volume, &by_id(volume_id))?;
         let revision = if revision == 0 { now } else { Revision(revision) };
         let log_time_ms = if log_time_ms == 0 { self.log_time().get() } else { log_time_ms };
         let waiting_for = self.await_fence(revision, &[volume_id.into()]).await;
@@ -110,7 +114,16 @@ fn select_volumes(state: &State, request: &pb::SelectVolumesRequest) -> Result<p
     let (kind, name) = (request.kind(), request.name.as_str());
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
     let (resolved, not_found) = (state.resolve(kind, name), || error::not_found(kind.label(), name));
-    let (count, volumes): (_, Vec<_>) = if kind == pb::EntityKind::Sdc {
+    let scope = Caller::sight();
+    let (count, volumes): (_, Vec<_>) = if scope.is_project() {
+        let id = scope.entity(state, kind, name).and_then(|it| u32::try_from(it.id).ok()).ok_or_else(not_found)?;
+        let mut own = scope.volumes(state);
+        own.retain(|volume| match kind == pb::EntityKind::Sdc {
+            true => state.mapping(volume.id, id.into()).is_some(),
+            false => kind == pb::EntityKind::Pool && volume.pool.get() == id,
+        });
+        (own.len(), own.into_iter().take(limit).collect())
+    } else if kind == pb::EntityKind::Sdc {
         let sdc = state.sdc_by_name(&resolved).ok_or_else(not_found)?.id;
         let mapped = state.mappings_to(sdc).filter_map(|mapping| state.volume(mapping.volume));
         (state.mapped_volume_count(sdc), mapped.filter(|volume| !volume.is_internal()).take(limit).collect())

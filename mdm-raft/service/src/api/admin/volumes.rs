@@ -7,7 +7,7 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, error, snapshot::schedules};
+use crate::api::{Api, error, projects::sight, snapshot::schedules};
 
 impl Api {
     pub(super) async fn new_volume(&self, request: pb::CreateVolumeRequest) -> Result<pb::Volume, Status> {
@@ -44,6 +44,7 @@ impl Api {
         name: String,
         body: Body,
     ) -> Result<pb::MappingReply, Status> {
+        sight::refuse_foreign(self, pb::EntityKind::Volume, &name)?;
         self.await_former_writer(request, &body).await?;
         match self.propose_mapping(request, body).await? {
             (revision, Answer::Unmapped(unmapped)) => self.reply_after_revocation(revision, &unmapped, name).await,

@@ -11,18 +11,19 @@ use pflex_common::{
 use pflex_mdm_core::{
     planner::sessions::CLOSING_SEQUENCE,
     state::{
-        AuthenticatedCaller, BearerRejection, State,
-        model::{CredentialId, TokenHash, UserId},
+        AuthenticatedCaller, BearerRejection, Scope, State,
+        model::{CredentialId, Entity, TokenHash, UserId},
     },
 };
 use pflex_proto::{
     auth::{
         bearer::{AUTHORIZATION, Bearer},
+        project_methods,
         roles::{self, RequiredAccess, Role},
     },
     grpc_error_status::{self, Reason},
     ids::MdmId,
-    pb::RequestId,
+    pb::{EntityKind, RequestId},
 };
 use tonic::{
     Status,
@@ -41,6 +42,10 @@ tokio::task_local! {
     /// The caller of the current request.
     static CALLER: Caller;
 }
+
+/// The methods for users that a client calls for its own work.
+const NEEDED_BY_CLIENTS: [&str; 3] =
+    ["/pflex.v1.Sessions/OpenClient", "/pflex.v1.Discovery/Topology", "/pflex.v1.Map/Watch"];
 
 /// The sender of a request to the MDM's API.
 #[derive(Clone, Debug)]
@@ -66,6 +71,8 @@ pub(crate) enum CallerIdentity {
         name: String,
         /// The user role (such as monitor) that the component has, in addition to the API methods meant for its kind.
         role: Role,
+        /// The project that this request of a client is confined to; empty if it is not.
+        project: String,
     },
     /// An API caller that is authenticated by the bearer token of a login or an API key.
     Bearer(AuthenticatedCaller),
@@ -79,6 +86,29 @@ impl Caller {
         CALLER
             .try_with(Clone::clone)
             .unwrap_or_else(|_| Self { identity: CallerIdentity::Host, address: String::new() })
+    }
+
+    /// Returns the project that the current request is confined to; empty if it is not.
+    pub(crate) fn project() -> String {
+        CALLER.try_with(|caller| caller.own_project().to_owned()).unwrap_or_default()
+    }
+
+    /// Returns what the caller of the current request sees.
+    pub(crate) fn sight() -> Scope {
+        #[cfg(feature = "planted-bugs")]
+        if pflex_mdm_core::planted_bugs::shows_all_projects() {
+            return Scope::default();
+        }
+        Scope(Self::project())
+    }
+
+    fn own_project(&self) -> &str {
+        match &self.identity {
+            CallerIdentity::Bearer(AuthenticatedCaller { project, .. }) | CallerIdentity::Process { project, .. } => {
+                project
+            }
+            CallerIdentity::OpenAccess | CallerIdentity::Host | CallerIdentity::Unauthenticated => "",
+        }
     }
 
     /// Returns who is charged for the current request; `None` outside a request.
@@ -221,6 +251,16 @@ impl Api {
             },
         };
         let caller = Caller { identity, address };
+        let method = || path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
+        let access = match caller.own_project() {
+            "" => access,
+            project => project_methods::required_in_project(path).ok_or_else(|| {
+                let identity = caller.name(String::new());
+                let what =
+                    format!("{} is for the whole cluster; {identity} is confined to project {project}", method());
+                self.audit_denial(&identity, grpc_error_status::status(Reason::NotAllowed, what))
+            })?,
+        };
         match (access, caller.role()) {
             (RequiredAccess::Public, _) => Ok(caller),
             (
@@ -252,7 +292,7 @@ impl Api {
                     RequiredAccess::Client => "a client (SDC) of the cluster".to_owned(),
                     RequiredAccess::Console => "a console of the cluster".to_owned(),
                 };
-                let method = path.rsplit("pflex.v1.").next().unwrap_or_default().replace('/', ".");
+                let method = method();
                 let identity = caller.name(String::new());
                 let what = match &caller.identity {
                     CallerIdentity::Process { name, .. } => {
@@ -281,7 +321,14 @@ impl Api {
             ProcessRole::Mdm if path.ends_with("Cluster/AddNode") || is_member() => Role::Admin,
             ProcessRole::Mdm | ProcessRole::Sds | ProcessRole::Sdc | ProcessRole::Mgmt => Role::Monitor,
         };
-        Some(CallerIdentity::Process { member: *member, name: format!("{} {name}", member.role), role })
+        // A project's operator can obtain a client's certificate, so that must not open the methods for users.
+        let is_confined = member.role == ProcessRole::Sdc
+            && matches!(roles::required_access(path), Some(RequiredAccess::Role(_)))
+            && !NEEDED_BY_CLIENTS.contains(&path);
+        let owner =
+            |state: &State| state.projects().owner_of(Entity { kind: EntityKind::Sdc, id: member.id }).to_owned();
+        let project = if is_confined { self.read_local(owner) } else { String::new() };
+        Some(CallerIdentity::Process { member: *member, name: format!("{} {name}", member.role), role, project })
     }
 
     fn authenticate_bearer(&self, header: &str) -> Result<AuthenticatedCaller, Status> {
@@ -329,16 +376,17 @@ impl Api {
             return Err(grpc_error_status::status(Reason::Invalid, "the highest request sequence number is reserved"));
         }
         let caller = Caller::current();
-        match self.read_local(|state| state.auth().session_user(id.client_id.into())) {
-            Some(user) if user != caller.user() => {
-                let what = format!(
-                    "client API session {} belongs to another user; open your own with Sessions.OpenClient",
-                    id.client_id
-                );
-                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
-            }
-            Some(_) | None => Ok(()),
+        let is_foreign = |state: &State| {
+            state.auth().is_session_of_another(id.client_id.into(), caller.user(), caller.own_project())
+        };
+        if !self.read_local(is_foreign) {
+            return Ok(());
         }
+        let what = format!(
+            "client API session {} belongs to another user; open your own with Sessions.OpenClient",
+            id.client_id
+        );
+        Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
     }
 }
 

@@ -176,6 +176,20 @@ async fn no_server_or_client_can_read_the_notification_channels() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_certificate_of_a_projects_client_is_confined_except_for_its_own_work() {
+    let cluster = Secured::start().await;
+    let (name, project, kind) = ("sdc1".to_owned(), "shop".to_owned(), pflex_proto::pb::EntityKind::Sdc.into());
+    cluster.apply(Body::CreateSdc(proto::CreateSdc { name: name.clone(), ..Default::default() })).await;
+    cluster.apply(Body::SetProject(proto::SetProject { name: project.clone(), is_new: true, change: None })).await;
+    cluster.apply(Body::AssignProject(proto::AssignProject { project, kind, name })).await;
+    let admit = |method: &str| cluster.admits(ProcessRole::Sdc, 1, &format!("/pflex.v1.{method}"));
+    for (method, project) in [("Insight/Events", "shop"), ("Map/Watch", ""), ("Tokens/Issue", "")] {
+        assert_eq!(admit(method).unwrap().scope(async { Caller::project() }).await, project, "{method}");
+    }
+    assert_eq!(grpc_error_status::reason(&admit("Tokens/List").unwrap_err()), Some(Reason::NotAllowed));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_mdm_or_a_server_of_the_cluster_can_supersede_an_mdm() {
     let cluster = Secured::start().await;
     cluster.apply(Body::CreateSdc(proto::CreateSdc { name: "sdc1".into(), ..Default::default() })).await;
@@ -403,7 +417,7 @@ async fn keys_expire_while_the_cluster_is_off() {
         ("unlimited", [4; 32], 0, true),
     ] {
         let (role, hash) = (proto::Role::Admin.into(), bearer::hash(&secret).to_vec());
-        let create = proto::CreateKey { name: name.into(), role, user_id: 0, hash, valid_ms };
+        let create = proto::CreateKey { name: name.into(), role, user_id: 0, hash, valid_ms, ..Default::default() };
         let key = Bearer::new(cluster.apply_backdated(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
         assert_eq!(cluster.admits_token(&key).is_ok(), is_valid, "{name}");
     }

@@ -58,16 +58,16 @@ impl Users for Api {
                 );
             };
             self.login_throttle().record_success(&user, address);
-            ((found.name, found.role, Some(found.id)), 0)
+            ((found.name, found.role, Some(found.id), found.project), 0)
         } else {
             let issuer = self.authenticate_secret(&code, |state, id, hash, now| {
                 state.auth().authenticate_login_code(id, hash, now)
             })?;
             let code_id = issuer.credential.0;
-            ((issuer.name, issuer.role, issuer.user), code_id)
+            ((issuer.name, issuer.role, issuer.user, issuer.project), code_id)
         };
         let (access, refresh) = (bearer::with_lifetime(rand::random(), ACCESS_TOKEN_MS), rand::random::<[u8; 32]>());
-        let (name, role, user) = authenticated;
+        let (name, role, user, project) = authenticated;
         let body = Body::OpenLogin(proto::OpenLogin {
             user_id: user_id_or_zero(user),
             access_hash: bearer::hash(&access).to_vec(),
@@ -82,6 +82,7 @@ impl Users for Api {
             refresh_token: Bearer::new(id, refresh).to_string(),
             session_ms: LOGIN_IDLE_MS,
             user: name,
+            project,
             role: role.to_message().into(),
         }))
     }
@@ -104,6 +105,7 @@ impl Users for Api {
             refresh_token: String::new(),
             session_ms: LOGIN_IDLE_MS,
             user: authenticated.name,
+            project: authenticated.project,
             role: authenticated.role.to_message().into(),
         }))
     }
@@ -154,7 +156,7 @@ impl Users for Api {
             CallerIdentity::OpenAccess => ("anybody".to_owned(), 0),
             CallerIdentity::Unauthenticated => ("stranger".to_owned(), 0),
         };
-        Ok(Response::new(pb::WhoAmIReply { name, role, access_ms, open }))
+        Ok(Response::new(pb::WhoAmIReply { name, role, access_ms, open, project: Caller::project() }))
     }
 
     async fn create_login_code(&self, _: Request<pb::CreateLoginCodeRequest>) -> Reply<pb::CreateLoginCodeReply> {
@@ -205,7 +207,7 @@ impl Users for Api {
     }
 
     async fn create_user(&self, request: Request<pb::CreateUserRequest>) -> Reply<pb::UserRow> {
-        let pb::CreateUserRequest { request, name, password, role } = request.into_inner();
+        let pb::CreateUserRequest { request, name, password, role, project } = request.into_inner();
         let salt = self.derive_secret(request, "password")?;
         let password_hash = password_hashing::hash(
             password,
@@ -213,18 +215,22 @@ impl Users for Api {
             &self.read_local(|state| state.settings()),
         )
         .await?;
-        self.propose_once(request, Body::CreateUser(proto::CreateUser { name: name.clone(), role, password_hash }))
-            .await?;
+        self.propose_once(
+            request,
+            Body::CreateUser(proto::CreateUser { name: name.clone(), role, password_hash, project }),
+        )
+        .await?;
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
     }
 
     async fn change_user(&self, request: Request<pb::ChangeUserRequest>) -> Reply<pb::UserRow> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
-        let pb::ChangeUserRequest { request, name, password, role, disabled, old_password } = request.into_inner();
+        let pb::ChangeUserRequest { request, name, password, role, disabled, old_password, project } =
+            request.into_inner();
         let caller = Caller::current();
         let user = self.user_named(&name)?;
         if caller.role() != Some(Role::Admin) {
-            if caller.user() != Some(user.id) || role.is_some() || disabled.is_some() {
+            if caller.user() != Some(user.id) || role.is_some() || disabled.is_some() || project.is_some() {
                 self.require_admin(&caller)?;
             }
             let stored = self.read_local(|state| state.auth().password_of(user.id).map(ToOwned::to_owned));
@@ -253,7 +259,7 @@ impl Users for Api {
             }
             None => String::new(),
         };
-        let change = proto::ChangeUser { name: name.clone(), role, disabled, password_hash };
+        let change = proto::ChangeUser { name: name.clone(), role, disabled, password_hash, project };
         self.propose_once(request, Body::ChangeUser(change)).await?;
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
     }
@@ -265,7 +271,7 @@ impl Users for Api {
     }
 
     async fn create_key(&self, request: Request<pb::CreateKeyRequest>) -> Reply<pb::CreateKeyReply> {
-        let pb::CreateKeyRequest { request, name, role, valid_ms } = request.into_inner();
+        let pb::CreateKeyRequest { request, name, role, valid_ms, shared, project } = request.into_inner();
         let caller = Caller::current();
         let user =
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
@@ -284,8 +290,15 @@ impl Users for Api {
         if self.read_local(|state| is_expired_key(state, &name, now)) {
             self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
         }
-        let (user_id, hash) = (user_id_or_zero(user), bearer::hash(&secret).to_vec());
-        let body = Body::CreateKey(proto::CreateKey { name, role, user_id, hash, valid_ms });
+        let user_id = user_id_or_zero(user.filter(|_| !shared && project.is_empty()));
+        let body = Body::CreateKey(proto::CreateKey {
+            name,
+            role,
+            user_id,
+            hash: bearer::hash(&secret).to_vec(),
+            valid_ms,
+            project,
+        });
         let id = created_id(self.propose_once(request, body).await?)?;
         Ok(Response::new(pb::CreateKeyReply { key: Bearer::new(id, secret).to_string() }))
     }
@@ -295,8 +308,7 @@ impl Users for Api {
         let (_, keys) = self
             .read(request.into_inner().stale, |state| {
                 let owner = |key: &Credential| state.auth().all_users().find(|user| Some(user.id) == key.user);
-                let name = |key| owner(key).map_or_else(|| "owner".to_owned(), |user| user.name.clone());
-                unexpired(state, now).filter_map(|key| key_row(state, key, name(key), now)).collect()
+                unexpired(state, now).filter_map(|key| key_row(state, key, owner(key), now)).collect()
             })
             .await?;
         Ok(Response::new(pb::ListKeysReply { keys }))
@@ -469,15 +481,18 @@ fn row(user: &User, [sessions, keys]: [u32; 2]) -> pb::UserRow {
         last_login_at_ms: user.last_login_at_ms,
         sessions,
         keys,
+        project: user.project.clone(),
     }
 }
 
-fn key_row(state: &State, key: &Credential, user: String, now: LogTime) -> Option<pb::KeyRow> {
-    let CredentialKind::Key { name, role } = &key.kind else { return None };
+fn key_row(state: &State, key: &Credential, user: Option<&User>, now: LogTime) -> Option<pb::KeyRow> {
+    let CredentialKind::Key { name, role, project } = &key.kind else { return None };
     Some(pb::KeyRow {
         name: name.clone(),
-        role: role.to_message().into(),
-        user,
+        role: user.map_or(*role, |user| user.role.min(*role)).to_message().into(),
+        user: user.map_or("owner", |user| &user.name).to_owned(),
+        project: user.map_or(project, |user| &user.project).clone(),
+        shared: user.is_none(),
         created_at_ms: key.created_at_ms,
         valid_ms: key
             .until

@@ -22,7 +22,7 @@ use pflex_proto::{
 use tonic::{Request, Response, Status};
 
 use super::membership::precondition_error;
-use crate::api::{Api, dry_run, recovery::metadata_backup};
+use crate::api::{Api, auth::access_control::Caller, dry_run, projects::sight, recovery::metadata_backup};
 
 /// The client's retry delay while an earlier membership change is in progress.
 pub(crate) const BUSY_RETRY_MS: u64 = 100;
@@ -38,7 +38,8 @@ impl Cluster for Api {
         if !stale && !quorum.is_leaders_view() {
             return Err(self.not_leader());
         }
-        Ok(Response::new(ClusterStatus { revision: revision.get(), ..self.cluster_status(&quorum) }))
+        let status = ClusterStatus { revision: revision.get(), ..self.cluster_status(&quorum) };
+        Ok(Response::new(self.read_local(|state| sight::status(state, &Caller::sight(), status))))
     }
 
     async fn transfer_leader(&self, request: Request<TransferLeaderRequest>) -> Reply<TransferLeaderReply> {

@@ -4,10 +4,7 @@ use pflex_mdm_core::{
     command::{Body, proto},
     health::{Noun, Object, ObjectState},
     quorum::Quorum,
-    state::{
-        Explanation, State,
-        model::{Event, Setting, Severity},
-    },
+    state::{Explanation, State, model::Setting},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
@@ -20,45 +17,16 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use super::{client_limits, limits::limits_of};
+use super::{client_limits, events, limits::limits_of};
 use crate::api::{Api, snapshot::schedules, volume_backup};
 
-/// The maximum number of cluster events in one reply to a request that lists them.
-const MAX_EVENTS_PER_REPLY: usize = 4_096;
-const DEFAULT_EVENTS: usize = 256;
 /// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.
 const MAX_OBJECT_BYTES: usize = 256;
 
 #[tonic::async_trait]
 impl Insight for Api {
     async fn events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsReply> {
-        let request = request.into_inner();
-        let least = match request.least_severity.as_str() {
-            "" | "info" => Severity::Info,
-            "warning" => Severity::Warning,
-            "critical" => Severity::Critical,
-            other => {
-                let shown: String = other.chars().take(40).collect();
-                let what = format!("severity must be info, warning or critical, got {shown:?}");
-                return Err(grpc_error_status::status(Reason::Invalid, what));
-            }
-        };
-        let limit = match request.limit as usize {
-            0 => DEFAULT_EVENTS,
-            limit => limit.min(MAX_EVENTS_PER_REPLY),
-        };
-        let (revision, (mut events, more)) = self
-            .read_copy(request.stale, |state| {
-                let object = Some(request.object.as_str()).filter(|object| !object.is_empty());
-                let found = state.find_events(Revision(request.after_revision), least, object);
-                let mut newest = found.filter(|event| event.at_wall_ms >= request.since_ms);
-                let events: Vec<_> =
-                    newest.by_ref().take(limit).map(|event| event_message(event, &request.object)).collect();
-                (events, newest.next().is_some())
-            })
-            .await?;
-        events.reverse();
-        Ok(Response::new(ListEventsReply { events, revision: revision.get(), more }))
+        events::list(self, &request.into_inner()).await.map(Response::new)
     }
 
     async fn why(&self, request: Request<WhyRequest>) -> Reply<WhyReply> {
@@ -144,25 +112,6 @@ fn unregistered_member(quorum: &Quorum, object: &str) -> Option<Explanation> {
     })?;
     let cause = "it is a member, and has not registered yet".to_owned();
     Some(Explanation::new(Noun::Mdm.named(member.name()), ObjectState::Unknown, [cause]))
-}
-
-/// Converts an audit event for the API. If it covers several objects, uses the part about `object`.
-fn event_message(event: &Event, object: &str) -> pb::Event {
-    let part = event.parts.iter().find(|part| part.object == object);
-    let (kind, object, what) = match part {
-        Some(part) => (&part.kind, &part.object, &part.what),
-        None => (&event.kind, &event.object, &event.what),
-    };
-    pflex_common::compat::decode_event(pb::Event {
-        revision: event.revision.get(),
-        log_time_ms: event.at.get(),
-        at_ms: event.at_wall_ms,
-        severity: event.severity.to_string(),
-        kind: kind.clone(),
-        object: object.clone(),
-        what: what.clone(),
-        who: event.who.clone(),
-    })
 }
 
 pub(super) fn cause_message(state: &State, cause: pflex_mdm_core::state::Cause) -> pb::Cause {

@@ -84,6 +84,7 @@ fn measure(state: &State, only_near: bool) -> Vec<Limit> {
         cluster_limit("volumes", usage.volumes, max::MAX_VOLUMES),
         cluster_limit("snapshots that are being taken", state.snapshots().all_barriers().len(), max::MAX_BARRIERS),
         cluster_limit("policies", state.snapshots().all_policies().len(), max::MAX_POLICIES),
+        cluster_limit("projects", state.projects().all().len(), max::MAX_PROJECTS),
         cluster_limit("peers", state.replications().all_peers().len(), max::MAX_PEERS),
         cluster_limit("replications", state.replications().all_replications().len(), max::MAX_REPLICATIONS),
         cluster_limit(SESSIONS, usage.sessions, max::MAX_SESSIONS),

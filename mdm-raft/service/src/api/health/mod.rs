@@ -3,6 +3,7 @@
 mod client_limits;
 mod device_problems;
 mod disks;
+pub(super) mod events;
 pub(super) mod findings;
 pub(super) mod heartbeats;
 pub(super) mod insight;

@@ -14,7 +14,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::{Api, convert, error};
+use crate::api::{Api, auth::access_control::Caller, convert, error};
 
 /// The default number of samples in a reply with metric history: one hour.
 const DEFAULT_SAMPLES: usize = 60;
@@ -48,7 +48,11 @@ impl Vitals for Api {
         let request = request.into_inner();
         let (_, rows) = self
             .read(request.stale, |state| {
-                let component = find(state, request.kind(), &request.name)?;
+                let (component, scope) = (find(state, request.kind(), &request.name)?, Caller::sight());
+                let sdc = state.sdc(component.id.into()).filter(|_| component.kind == Kind::Sdc);
+                if !scope.sees(sdc.map_or("", |sdc| &sdc.project)) {
+                    return Err(crate::api::error::not_found(&component.kind.to_string(), &request.name));
+                }
                 Ok::<_, Status>(state.registrations_of(component).map(convert::registration).collect())
             })
             .await?;

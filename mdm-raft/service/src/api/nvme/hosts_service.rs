@@ -13,7 +13,7 @@ use ring::rand::{self, SystemRandom};
 use tonic::{Request, Response, Status};
 
 use super::{body, connect_command, rows};
-use crate::api::{Api, cluster::component_registry::check_new_client, error};
+use crate::api::{Api, auth::access_control::Caller, cluster::component_registry::check_new_client, error};
 
 #[tonic::async_trait]
 impl Hosts for Api {
@@ -69,8 +69,14 @@ impl Hosts for Api {
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListHostsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let hosts =
-            self.read_reported(stale, |state| self.host_rows(state, &state.resolve(EntityKind::Sdc, &name))).await?;
+        let list = |state: &State| {
+            let (mut hosts, scope) = (self.host_rows(state, &state.resolve(EntityKind::Sdc, &name)), Caller::sight());
+            hosts.retain(|host| scope.entity(state, EntityKind::Sdc, &host.name).is_some());
+            let is_seen = |it: &pb::HostNamespace| !scope.is_project() || scope.volume(state, &it.volume).is_some();
+            hosts.iter_mut().for_each(|host| host.namespaces.retain(is_seen));
+            hosts
+        };
+        let hosts = self.read_reported(stale, list).await?;
         if hosts.is_empty() && !name.is_empty() {
             return Err(error::not_found("host", &name));
         }
@@ -114,8 +120,8 @@ impl Hosts for Api {
     async fn list_gateways(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListGatewaysReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
         let mut gateways = self.read_reported(stale, |state| self.gateway_rows(state)).await?;
-        let name = self.client_name(&name);
-        gateways.retain(|row| name.is_empty() || row.client == name);
+        let client = self.client_name(&name);
+        gateways.retain(|row| name.is_empty() || row.client == client);
         if gateways.is_empty() && !name.is_empty() {
             return Err(error::not_found("gateway", &name));
         }
@@ -146,7 +152,13 @@ impl Api {
 }
 
 fn policy(state: &State) -> pb::HostPolicy {
-    let differing_hosts = state.nvme().hosts_differing_from_policy().map(|sdc| sdc.name.clone()).collect();
+    let scope = Caller::sight();
+    let differing_hosts = state
+        .nvme()
+        .hosts_differing_from_policy()
+        .filter(|sdc| scope.sees(&sdc.project))
+        .map(|sdc| sdc.name.clone())
+        .collect();
     pb::HostPolicy { networks: state.nvme().host_policy().to_vec(), differing_hosts }
 }
 

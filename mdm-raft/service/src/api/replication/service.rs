@@ -20,7 +20,7 @@ use super::{
     body,
     peer_token::{self, PeerToken},
 };
-use crate::api::{Api, error};
+use crate::api::{Api, auth::access_control::Caller, error};
 
 const DEFAULT_TOKEN_VALID_MS: u64 = 3_600_000;
 const MAX_TOKEN_VALID_MS: u64 = 7 * 24 * 3_600_000;
@@ -106,7 +106,9 @@ impl Replications for Api {
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListReplicationsReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let (_, rows) = self.read(stale, |state| self.replication_rows(state)).await?;
+        // Replications belong to the whole cluster. A project gets no refusal, because `volume show` looks for them.
+        let list = |state: &State| if Caller::sight().is_project() { Vec::new() } else { self.replication_rows(state) };
+        let (_, rows) = self.read(stale, list).await?;
         let replications = select("replication", &name, rows, |row| &row.name)?;
         Ok(Response::new(pb::ListReplicationsReply { replications }))
     }

@@ -12,7 +12,7 @@ use pflex_mdm_core::{
     },
     planner::flatten,
     state::{
-        State,
+        Scope, State,
         model::{BarrierId, Volume},
     },
 };
@@ -26,7 +26,7 @@ use tokio::{sync::broadcast::error::RecvError, time::Instant};
 use tonic::{Request, Response, Status};
 
 use super::schedules;
-use crate::api::{Api, error, sessions};
+use crate::api::{Api, auth::access_control::Caller, error, projects::sight, sessions};
 
 /// How long one call waits for a snapshot barrier to finish. Below the client's timeout per attempt; a retry continues
 /// the wait.
@@ -106,9 +106,7 @@ impl Snapshots for Api {
         self.require_leader()?;
         let (name, device_reports) = (request.into_inner().volume, self.device_reports());
         let usage = |state: &State| {
-            let usage = state
-                .capacity()
-                .volume_usage(state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?, &device_reports);
+            let usage = state.capacity().volume_usage(Caller::sight().volume(state, &name)?, &device_reports);
             Some(pb::VolumeUsageReply {
                 complete: usage.complete,
                 written_bytes: usage.written_bytes,
@@ -129,16 +127,20 @@ impl Snapshots for Api {
     }
 
     async fn preview_schedule(&self, request: Request<pb::SetScheduleRequest>) -> Reply<pb::SchedulePreview> {
+        sight::refuse_foreign(self, EntityKind::Schedule, &request.get_ref().schedule)?;
         self.preview_change(request.get_ref()).await.map(Response::new)
     }
 
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
+        let scope = Caller::sight();
         let list = |state: &State| match name.as_str() {
-            "" => Some(self.schedule_rows(state, state.snapshots().all_policies())),
+            "" => {
+                Some(self.schedule_rows(state, state.snapshots().all_policies().filter(|it| scope.sees(&it.project))))
+            }
             name => {
                 let policy = state.snapshots().policy_by_name(&state.resolve(EntityKind::Schedule, name))?;
-                Some(self.schedule_rows(state, [policy].into_iter()))
+                scope.sees(&policy.project).then(|| self.schedule_rows(state, [policy].into_iter()))
             }
         };
         let schedules = self.read_copy(stale, list).await?.1.ok_or_else(|| error::not_found("schedule", &name))?;
@@ -147,9 +149,7 @@ impl Snapshots for Api {
 
     async fn list_schedules_of_tree(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
         let pb::ListRequest { stale, name } = request.into_inner();
-        let list = |state: &State| {
-            Some(self.schedule_rows_of_tree(state, state.volume_by_name(&state.resolve(EntityKind::Volume, &name))?))
-        };
+        let list = |state: &State| Some(self.schedule_rows_of_tree(state, Caller::sight().volume(state, &name)?));
         let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("volume", &name))?;
         Ok(Response::new(pb::ListSchedulesReply { schedules }))
     }
@@ -234,13 +234,15 @@ impl Api {
 }
 
 fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsReply, Status> {
+    let scope = Caller::sight();
     let origin_id = match request.volume.as_str() {
         "" => None,
-        name => Some(find_origin_volume(state, name).ok_or_else(|| error::not_found("volume", name))?),
+        name => Some(find_origin_volume(state, &scope, name).ok_or_else(|| error::not_found("volume", name))?),
     };
     let group = (request.group_id != 0).then_some(BarrierId(request.group_id));
     let limit = if request.limit == 0 { PAGE_SIZE } else { PAGE_SIZE.min(request.limit as usize) };
-    let mut found = state.snapshots_after(VolumeId(request.after_id), origin_id, group);
+    let mut found =
+        state.snapshots_after(VolumeId(request.after_id), origin_id, group).filter(|it| scope.sees(&it.project));
     let rows: Vec<&Volume> = found.by_ref().take(limit).collect();
     Ok(pb::SnapshotsReply {
         snapshots: rows.iter().map(|row| schedules::listed_volume(state, row)).collect(),
@@ -250,9 +252,7 @@ fn page(state: &State, request: &pb::SnapshotsRequest) -> Result<pb::SnapshotsRe
 }
 
 /// Finds the volume called `name`, or a deleted volume whose snapshots still carry that name.
-fn find_origin_volume(state: &State, name: &str) -> Option<VolumeId> {
-    state
-        .volume_by_name(&state.resolve(EntityKind::Volume, name))
-        .map(|volume| volume.id)
-        .or_else(|| state.first_snapshot_under(name)?.snapshot_of)
+fn find_origin_volume(state: &State, scope: &Scope, name: &str) -> Option<VolumeId> {
+    let deleted = || state.first_snapshot_under(name).filter(|snapshot| scope.sees(&snapshot.project))?.snapshot_of;
+    scope.volume(state, name).map(|volume| volume.id).or_else(deleted)
 }

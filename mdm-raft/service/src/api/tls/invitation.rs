@@ -71,6 +71,7 @@ impl Api {
                 fault_set: of_server(&request.fault_set),
                 hash: hash.to_vec(),
                 valid_ms: request.valid_ms,
+                project: String::new(),
             })
         };
         let first = created_id(self.propose_once(request.request, create(HOST_ROLES[0])).await?)?;

@@ -12,7 +12,7 @@ use pflex_mdm_core::{
     command::{Answer, Body, SNAPSHOTS_VERSION, proto, releases::command_version_of},
     state::{
         State,
-        model::{JoinTokenId, Registration},
+        model::{JoinTokenId, Registration, Sdc},
     },
 };
 use pflex_proto::{
@@ -47,6 +47,7 @@ impl Joining for Api {
         if request.kind() == ComponentKind::Mgmt {
             self.read(false, check_console_support).await?.1?;
         }
+        let project = self.read(false, |state| project_of_token(state, &request)).await?.1?;
         let secret = bearer::with_lifetime(self.derive_secret(request.request, "join token")?, request.valid_ms);
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects a kind that
         // cannot join.
@@ -57,6 +58,7 @@ impl Joining for Api {
             fault_set: request.fault_set,
             hash: bearer::hash(&secret).to_vec(),
             valid_ms: request.valid_ms,
+            project,
         });
         let id = created_id(self.propose_once(request.request, body).await?)?;
         self.token_reply(Bearer::new(id, secret)).map(Response::new)
@@ -73,22 +75,26 @@ impl Joining for Api {
     async fn list_tokens(&self, request: Request<pb::ListJoinTokensRequest>) -> Reply<pb::ListJoinTokensReply> {
         let now = self.log_time();
         let list = |state: &State| {
-            let rows = state.auth().all_join_tokens().map(|token| pb::JoinTokenRow {
-                id: token.id.0,
-                kind: convert::kind(token.part).into(),
-                name: token.name.clone(),
-                domain: token.domain.clone(),
-                fault_set: token.fault_set.clone(),
-                valid_ms: remaining_ms_by_both_clocks(
-                    token.until,
-                    now,
-                    state.auth().join_token_wall_expiry(token, None),
-                ),
-                created_at_ms: token.created_at_ms,
-                used_by: token
-                    .used
-                    .as_ref()
-                    .map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
+            let scope = Caller::sight();
+            let rows = state.auth().all_join_tokens().filter(|token| scope.sees(&token.project)).map(|token| {
+                pb::JoinTokenRow {
+                    project: token.project.clone(),
+                    id: token.id.0,
+                    kind: convert::kind(token.part).into(),
+                    name: token.name.clone(),
+                    domain: token.domain.clone(),
+                    fault_set: token.fault_set.clone(),
+                    valid_ms: remaining_ms_by_both_clocks(
+                        token.until,
+                        now,
+                        state.auth().join_token_wall_expiry(token, None),
+                    ),
+                    created_at_ms: token.created_at_ms,
+                    used_by: token
+                        .used
+                        .as_ref()
+                        .map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
+                }
             });
             rows.collect()
         };
@@ -98,7 +104,9 @@ impl Joining for Api {
 
     async fn delete_token(&self, request: Request<pb::DeleteJoinTokenRequest>) -> Reply<pb::DeleteJoinTokenReply> {
         let pb::DeleteJoinTokenRequest { request, id } = request.into_inner();
-        self.revoke_invitation(JoinTokenId(id)).await?;
+        if Caller::project().is_empty() {
+            self.revoke_invitation(JoinTokenId(id)).await?;
+        }
         self.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
         Ok(Response::new(pb::DeleteJoinTokenReply {}))
     }
@@ -116,6 +124,11 @@ impl Joining for Api {
             .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
         let secret = self.parse_join_secret(&request.token)?;
         let token = self.admitting_token(&secret, role, &request.public_key)?;
+        // A token for a client that was active already was made with `replace`.
+        let since = self.read_local(|state| state.hosts().active_client_since(&token.name));
+        if role == ProcessRole::Sdc && token.used.is_none() && since.is_some_and(|since| since.get() > token.id.0) {
+            return Err(name_is_held(&token.name));
+        }
         let hosts: Vec<_> = request.hosts.iter().map(String::as_str).collect();
         let takes_over = self.members().takes_over(&token, &request.name, &hosts).await?;
         // Load the CA first: nothing may fail once the join token is consumed.
@@ -411,6 +424,26 @@ impl Api {
         members.sort_by_key(|(id, _)| (**id != group.id, **id));
         members.into_iter().map(|(_, node)| node.api_address.clone()).collect()
     }
+}
+
+/// Returns the project that a new join token is for. Refuses the name of an active client, unless that is to be
+/// replaced.
+fn project_of_token(state: &State, request: &pb::CreateJoinTokenRequest) -> Result<String, Status> {
+    let holder = state.sdc_by_name(&request.name).filter(|_| request.kind() == ComponentKind::Sdc);
+    let replaced = holder.filter(|_| request.replace).map(|holder| holder.project.clone());
+    let candidates = [request.project.clone(), Caller::project(), replaced.unwrap_or_default()];
+    let project = candidates.into_iter().find(|project| !project.is_empty()).unwrap_or_default();
+    // The state machine refuses a client of another project in any case.
+    let is_held = |holder: &Sdc| holder.project == project && state.hosts().active_client_since(&holder.name).is_some();
+    if !request.replace && holder.is_some_and(is_held) { Err(name_is_held(&request.name)) } else { Ok(project) }
+}
+
+fn name_is_held(name: &str) -> Status {
+    let what = format!(
+        "client {name} is active, and a host that joins under its name would take its volumes; choose another name, or \
+         create the join token with --replace"
+    );
+    grpc_error_status::status(Reason::AlreadyExists, what)
 }
 
 /// Fails if a server runs an older build, which cannot read the role in a web console's certificate and would accept

@@ -13,12 +13,13 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use crate::api::{Api, convert, dry_run, error};
+use crate::api::{Api, auth::access_control::Caller, convert, dry_run, error, projects::sight};
 
 #[tonic::async_trait]
 impl Relocation for Api {
     async fn move_volume(&self, request: Request<pb::MoveVolumeRequest>) -> Reply<pb::MoveVolumeReply> {
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
+        sight::refuse_foreign(self, pb::EntityKind::Volume, &volume)?;
         let copied = self.read_local(|state| {
             let trees = state.volumes().all_moves().map(|(_, moving)| moving.to_tree);
             trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
@@ -51,7 +52,7 @@ impl Relocation for Api {
         let show = |state: &State| {
             let volume = id_in_place_of_name::id_of(&name)
                 .map_or_else(|| state.volume_by_name(&name), |id| state.volume(VolumeId(id)))?;
-            Some(self.move_reply(state, volume))
+            Caller::sight().sees(&volume.project).then(|| self.move_reply(state, volume))
         };
         let (_, shown) = self.read(false, show).await?;
         let missing =
@@ -67,7 +68,8 @@ impl Relocation for Api {
                 let mut members = moving.volumes.iter().filter_map(|id| state.volume(*id));
                 members.find(|volume| volume.snapshot_of.is_none_or(|origin| !moving.volumes.contains(&origin)))
             });
-            volumes.map(|volume| self.move_reply(state, volume)).collect()
+            let scope = Caller::sight();
+            volumes.filter(|volume| scope.sees(&volume.project)).map(|volume| self.move_reply(state, volume)).collect()
         };
         Ok(Response::new(pb::ListMovesReply { moves: self.read(false, list).await?.1 }))
     }

@@ -117,6 +117,7 @@ impl Api {
             problem: target.and_then(|target| self.why_unusable(state, target)).unwrap_or(problem),
             stored_bytes: 0,
             lost: Vec::new(),
+            project: job.project.clone(),
         }
     }
 }
@@ -202,6 +203,7 @@ pub(super) fn manifest(backup: pb::Backup) -> proto::BackupManifest {
         size_bytes: volume.size_bytes,
         wrapped_key: volume.wrapped_key,
         settings: volume.settings,
+        project: volume.project,
     };
     proto::BackupManifest {
         id: backup.id,
@@ -233,6 +235,7 @@ fn finished_job_row(job: &FinishedBackupJob) -> pb::BackupJob {
         progress: Some(pb::TransferProgress { done_bytes: job.done_bytes, total_bytes, bytes_per_second: 0 }),
         problem,
         stored_bytes: job.stored_bytes,
+        project: job.project.clone(),
         lost: Vec::new(),
     }
 }

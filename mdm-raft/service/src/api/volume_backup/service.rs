@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{messages, queries};
-use crate::api::{Api, auth::access_control::Caller, dry_run, error, sessions};
+use crate::api::{Api, auth::access_control::Caller, dry_run, error, projects::sight, sessions};
 
 /// How long one call waits for a backup's snapshots. Below the client's timeout per attempt; a retry waits again.
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(1);
@@ -63,6 +63,15 @@ impl Backups for Api {
         let pb::ListRequest { stale, name } = request.into_inner();
         let (_, mut targets) = self.read_copy(stale, |state| self.backup_target_rows(state)).await?;
         targets.retain(|target| name.is_empty() || target.name == name);
+        if Caller::sight().is_project() {
+            let bare = |it: pb::BackupTarget| pb::BackupTarget {
+                id: it.id,
+                name: it.name,
+                encrypted: it.encrypted,
+                ..Default::default()
+            };
+            targets = targets.into_iter().map(bare).collect();
+        }
         if targets.is_empty() && !name.is_empty() {
             return Err(error::not_found("backup target", &name));
         }
@@ -82,6 +91,7 @@ impl Backups for Api {
             let refusal = grpc_error_status::status(Reason::NotAllowed, "a metadata backup needs the admin role");
             return Err(self.audit_denial(&caller.name(String::new()), refusal));
         }
+        sources.iter().try_for_each(|name| sight::refuse_foreign(self, EntityKind::Volume, name))?;
         let id = match self.earlier_result(request).await? {
             Some(id) => id,
             None => {
@@ -114,7 +124,9 @@ impl Backups for Api {
             (backup.cluster_id == self.cluster().as_bytes(), BTreeMap::new(), Vec::new());
         for stored in backup.volumes.iter_mut().filter(|volume| names.is_empty() || names.contains_key(&volume.name)) {
             let name = names.get(&stored.name).unwrap_or(&stored.name);
-            let existing = self.read_local(|state| state.volume_by_name(name).filter(|_| in_place).cloned());
+            let existing = self.read_local(|state| {
+                state.volume_by_name(name).filter(|it| in_place && Caller::sight().sees(&it.project)).cloned()
+            });
             let bytes = needed
                 .entry(existing.as_ref().map_or_else(|| pool.clone(), |it| format!("id:{}", it.pool)))
                 .or_insert(0);
@@ -125,7 +137,8 @@ impl Backups for Api {
                 stored.wrapped_key = volume.wrapped_key;
             }
         }
-        needed.iter().try_for_each(|(pool, bytes)| self.check_restore_fits(pool, *bytes))?;
+        let project = backup.volumes.first().map_or("", |volume| &volume.project);
+        needed.iter().try_for_each(|(pool, bytes)| self.check_restore_fits(pool, project, *bytes))?;
         let _turn = self.internal_turn(&replaced).await?;
         let (manifest, names) = (Some(messages::manifest(backup)), names.into_iter().collect());
         let start = proto::StartRestore { target, manifest, names, pool, salvage, in_place };
@@ -152,7 +165,11 @@ impl Backups for Api {
             0 => Some(self.backup_job_rows(state)),
             id => self.backup_job_row(state, JobId(id)).map(|job| vec![job]),
         };
-        let jobs = self.read(stale, list).await?.1.ok_or_else(|| no_such_job(job_id))?;
+        let (mut jobs, scope) = (self.read(stale, list).await?.1.unwrap_or_default(), Caller::sight());
+        jobs.retain(|job| scope.sees(&job.project));
+        if jobs.is_empty() && job_id != 0 {
+            return Err(no_such_job(job_id));
+        }
         Ok(Response::new(pb::ListBackupJobsReply { jobs }))
     }
 
@@ -182,7 +199,10 @@ impl Backups for Api {
         let pb::ListRequest { stale, name } = request.into_inner();
         let list = |state: &State| {
             let (name, rows) = (state.resolve(EntityKind::Schedule, &name), self.backup_schedule_rows(state));
-            rows.into_iter().filter(|row| name.is_empty() || row.schedule == name).collect()
+            let scope = Caller::sight();
+            let rows =
+                rows.into_iter().filter(|row| scope.entity(state, EntityKind::Schedule, &row.schedule).is_some());
+            rows.filter(|row| name.is_empty() || row.schedule == name).collect()
         };
         Ok(Response::new(pb::ListBackupSchedulesReply { schedules: self.read(stale, list).await?.1 }))
     }
@@ -200,7 +220,12 @@ impl Backups for Api {
             (_, Some(volume)) => self.newest_backup_rows(state, Some(volume.id.into())),
             (_, None) => Vec::new(),
         };
-        Ok(Response::new(pb::ListNewestBackupsReply { backups: self.read_copy(stale, list).await?.1 }))
+        let seen = |state: &State| {
+            let (mut rows, scope) = (list(state), Caller::sight());
+            rows.retain(|row| state.volume(row.volume_id.into()).is_some_and(|volume| scope.sees(&volume.project)));
+            rows
+        };
+        Ok(Response::new(pb::ListNewestBackupsReply { backups: self.read_copy(stale, seen).await?.1 }))
     }
 }
 
@@ -268,7 +293,8 @@ impl Api {
         let (target, access, volume) = self.read(false, find).await?.1?;
         (list.target, list.volume) = (target.name.clone(), volume);
         let known_damage = target.damaged.get(&list.backup).map(|why| (list.backup.clone(), why));
-        let reply = match (self.query_target(&target, access, queries::Request::List(list)).await, known_damage) {
+        let wanted = list.backup.clone();
+        let mut reply = match (self.query_target(&target, access, queries::Request::List(list)).await, known_damage) {
             // Deleting the backup ends its warning, so that must work even if its objects are gone.
             (Err(error), Some((id, why))) if error.code() == Code::NotFound => {
                 let backups = vec![pb::Backup { id, damage: why.clone(), ..Default::default() }];
@@ -276,6 +302,15 @@ impl Api {
             }
             (reply, _) => reply?,
         };
+        let scope = Caller::sight();
+        if scope.is_project() {
+            reply
+                .backups
+                .retain(|it| !it.volumes.is_empty() && it.volumes.iter().all(|volume| scope.sees(&volume.project)));
+            if reply.backups.is_empty() && !wanted.is_empty() {
+                return Err(error::not_found("backup", &wanted));
+            }
+        }
         Ok(pb::ListBackupsReply { target: target.name, ..reply })
     }
 
@@ -289,11 +324,14 @@ impl Api {
     }
 
     /// Refuses a restore that would fill the pool, which would fail the applications' writes too.
-    fn check_restore_fits(&self, pool: &str, bytes: u64) -> Result<(), Status> {
+    fn check_restore_fits(&self, pool: &str, project: &str, bytes: u64) -> Result<(), Status> {
         let device_reports = self.device_reports();
         let shortage = self.read_local(|state| {
             let pool = match pool {
-                "" => state.all_pools().next().filter(|_| state.all_pools().len() == 1)?,
+                "" => {
+                    let mut allowed = state.all_pools().filter(|pool| state.projects().may_use(project, pool.id));
+                    allowed.next().filter(|_| allowed.next().is_none())?
+                }
                 name => state.pool_by_name(&state.resolve(EntityKind::Pool, name))?,
             };
             let left = state.capacity().pool_space(pool, &device_reports).left?.writable.get();

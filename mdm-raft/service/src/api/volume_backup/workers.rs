@@ -150,6 +150,7 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
             size_bytes: internal.size.get(),
             data_bytes: 0,
             wrapped_key: internal.wrapped_key.clone(),
+            project: internal.project.clone(),
             incremental: base.is_some(),
             token_mode: pb::TokenMode::from(volume.token_mode).into(),
             settings: settings.filter(|it| it.encoded_len() > 0 && settings_bytes <= MAX_SETTINGS_BYTES),

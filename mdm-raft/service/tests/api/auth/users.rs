@@ -25,7 +25,7 @@ impl Cluster {
     pub(crate) async fn create_user(&self, name: &str, role: UserRole) {
         let created = self.client.write(TIMEOUT, |connection, request| {
             let (name, password, role) = (name.to_owned(), PASSWORD.to_owned(), role.into());
-            let request = CreateUserRequest { request: Some(request), name, password, role };
+            let request = CreateUserRequest { request: Some(request), name, password, role, ..Default::default() };
             async move { UsersClient::new(connection).create_user(request).await }
         });
         created.await.unwrap();
@@ -210,7 +210,13 @@ async fn a_session_belongs_to_its_opener_and_a_retry_returns_the_same_key() {
     assert_eq!(pflex_proto::grpc_error_status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
 
     let mut users = UsersClient::new(connection);
-    let ask = CreateKeyRequest { request, name: "backup".into(), role: UserRole::Monitor.into(), valid_ms: 0 };
+    let ask = CreateKeyRequest {
+        request,
+        name: "backup".into(),
+        role: UserRole::Monitor.into(),
+        valid_ms: 0,
+        ..Default::default()
+    };
     let first = users.create_key(ask.clone()).await.unwrap().into_inner().key;
     assert_eq!(users.create_key(ask).await.unwrap().into_inner().key, first, "as the answer to the first may be lost");
     let program = cluster.with_token(&first).await;

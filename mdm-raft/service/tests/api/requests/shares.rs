@@ -20,7 +20,13 @@ use crate::testing::mdm_cluster::{Cluster, TIMEOUT};
 
 async fn create_key(cluster: &Cluster, name: &str, role: UserRole) -> String {
     let created = cluster.client.write(TIMEOUT, |connection, request| {
-        let request = CreateKeyRequest { request: Some(request), name: name.into(), role: role.into(), valid_ms: 0 };
+        let request = CreateKeyRequest {
+            request: Some(request),
+            name: name.into(),
+            role: role.into(),
+            valid_ms: 0,
+            ..Default::default()
+        };
         async move { UsersClient::new(connection).create_key(request).await }
     });
     created.await.unwrap().key

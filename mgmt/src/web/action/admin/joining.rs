@@ -54,7 +54,14 @@ pub(super) const ACTIONS: &[Action] = &[
         .run(|call| Box::pin(invite(call, ComponentKind::Sds, "sds"))),
     Action::new("clients/join", FormLocation::List(List::Clients), "Add a client", DESCRIPTION)
         .admin()
-        .fields(&[NAME, ADDRESS, DATA_DIR, VALID_FOR])
+        .fields(&[
+            NAME,
+            ADDRESS,
+            DATA_DIR,
+            VALID_FOR,
+            optional("project", "Project", FieldKind::Optional),
+            field("replace", "Replace an active client of this name, and take its volumes", FieldKind::Flag),
+        ])
         .prefill(|subject| Box::pin(defaults(subject, ComponentKind::Sdc)))
         .creates(List::JOIN_TOKENS)
         .returns(RETURNS)
@@ -99,6 +106,12 @@ async fn invite(call: Call<'_>, kind: ComponentKind, role: &'static str) -> Resu
         domain: text("domain", kind == ComponentKind::Sds),
         fault_set: text("fault_set", kind == ComponentKind::Sds),
         valid_ms,
+        project: if kind == ComponentKind::Sdc {
+            crate::web::action::users_and_keys::project(call).await?
+        } else {
+            String::new()
+        },
+        replace: kind == ComponentKind::Sdc && params.flag("replace")?,
     };
     let reply = mdm_write!(call.caller, Joining.create_token(request))?;
     let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));

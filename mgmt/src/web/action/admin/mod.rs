@@ -6,6 +6,7 @@ mod joining;
 mod mdm_members;
 mod nodes;
 mod pools;
+mod projects;
 mod servers_devices_clients;
 mod settings;
 
@@ -23,6 +24,7 @@ pub(super) const TABLES: &[&[Action]] = &[
     servers_devices_clients::ACTIONS,
     mdm_members::ACTIONS,
     settings::ACTIONS,
+    projects::ACTIONS,
 ];
 
 const NAME: Field = field("name", "Name", FieldKind::NewName);

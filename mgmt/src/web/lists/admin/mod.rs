@@ -1,17 +1,17 @@
-//! The lists of a cluster's configuration: nodes, protection domains, fault sets, join tokens and settings.
+//! The lists of a cluster's configuration: nodes, protection domains, fault sets, join tokens, settings and projects.
 
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
     AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, NodeDaemon,
-    NodeRow, PoolRow, SdsRow, SettingRow, SettingsRequest, UserRole,
+    NodeRow, PoolRow, ProjectRow, SdsRow, SettingRow, SettingsRequest, UserRole,
 };
 
 use super::{
     List,
     columns::{Column, rows},
     labels::Labels,
-    table::{Cell, Table, Text, Tone},
+    table::{Cell, Integer, Table, Text, Tone},
 };
 use crate::cluster::Caller;
 
@@ -26,6 +26,7 @@ pub(crate) enum AdminList {
     FaultSets,
     JoinTokens,
     Settings,
+    Projects,
 }
 
 impl List {
@@ -34,6 +35,7 @@ impl List {
     pub(crate) const FAULT_SETS: Self = Self::Admin(AdminList::FaultSets);
     pub(crate) const JOIN_TOKENS: Self = Self::Admin(AdminList::JoinTokens);
     pub(crate) const SETTINGS: Self = Self::Admin(AdminList::Settings);
+    pub(crate) const PROJECTS: Self = Self::Admin(AdminList::Projects);
 }
 
 impl AdminList {
@@ -44,6 +46,7 @@ impl AdminList {
             Self::FaultSets => "/fault-sets",
             Self::JoinTokens => "/join-tokens",
             Self::Settings => "/settings",
+            Self::Projects => "/projects",
         }
     }
 
@@ -54,6 +57,7 @@ impl AdminList {
             Self::FaultSets => "Fault sets",
             Self::JoinTokens => "Join tokens",
             Self::Settings => "Settings",
+            Self::Projects => "Projects",
         }
     }
 
@@ -64,13 +68,14 @@ impl AdminList {
             Self::Nodes => &[List::FAULT_SETS, List::Servers, List::Clients, List::Members],
             Self::JoinTokens => &[List::Servers, List::Clients, List::Members],
             Self::Settings => &[List::Members],
+            Self::Projects => &[List::Volumes, List::Users, List::Keys],
         }
     }
 
     pub(super) const fn role(self) -> UserRole {
         match self {
             Self::JoinTokens => UserRole::Admin,
-            Self::Nodes | Self::Domains | Self::FaultSets | Self::Settings => UserRole::Monitor,
+            Self::Nodes | Self::Domains | Self::FaultSets | Self::Settings | Self::Projects => UserRole::Monitor,
         }
     }
 
@@ -81,6 +86,7 @@ impl AdminList {
             Self::FaultSets => FAULT_SET_COLUMNS,
             Self::JoinTokens => JOIN_TOKEN_COLUMNS,
             Self::Settings => SETTING_COLUMNS,
+            Self::Projects => PROJECT_COLUMNS,
         }
     }
 
@@ -91,6 +97,11 @@ impl AdminList {
                 mdm_read!(caller, Nodes.list(ListRequest::default()))?.nodes.into_iter().map(node_row).collect()
             }
             Self::Domains => domain_rows(caller).await?,
+            Self::Projects => mdm_read!(caller, Projects.list(ListRequest::default()))?
+                .projects
+                .into_iter()
+                .map(project_row)
+                .collect(),
             Self::FaultSets => fault_set_rows(caller).await?,
             Self::JoinTokens => {
                 let tokens = mdm_read!(caller, Joining.list_tokens(ListJoinTokensRequest::default()))?.tokens;
@@ -184,6 +195,20 @@ rows! {
         "used_by", "Used by": TEXT = token.used_by.rsplit(' ').next().unwrap_or_default(),
         "valid_for", "Valid for": DURATION = valid_ms,
         "created_at", "Created": TIME = token.created_at_ms,
+    }
+
+    PROJECT_COLUMNS, fn project_row(row: ProjectRow) {
+        let (project, limit) = (row.project.unwrap_or_default(), |value: u64| Some(value).filter(|value| *value > 0));
+        "name", "Name": TEXT = project.name,
+        "provisioned_bytes", "Provisioned": INTEGER = Integer::Bytes(row.provisioned_bytes),
+        "quota_bytes", "Quota": IF_KNOWN = limit(project.quota_bytes).map(Integer::Bytes),
+        "volumes", "Volumes": INTEGER = row.volumes,
+        "snapshots", "Snapshots": INTEGER = row.snapshots,
+        "max_snapshots", "Most snapshots": IF_KNOWN = limit(project.max_snapshots.into()).map(Integer::from),
+        "clients", "Clients": INTEGER = row.clients,
+        "pools", "Only in pools": TEXT = Text::Names(row.pools),
+        "iops_limit", "Default IOPS limit": IF_KNOWN = limit(project.iops_limit).map(Integer::from),
+        "bandwidth_limit", "Default bytes per second": IF_KNOWN = limit(project.bandwidth_limit).map(Integer::Bytes),
     }
 
     SETTING_COLUMNS, fn setting_row(setting: SettingRow) {

@@ -44,9 +44,12 @@ pub(super) struct Listing {
     pub(super) problem: Option<String>,
 }
 
-/// The listings by target id.
+/// The listings of each target.
 #[derive(Default)]
-pub(crate) struct Catalog(Mutex<HashMap<u64, Read>>);
+pub(crate) struct Catalog(Mutex<HashMap<Key, Read>>);
+
+/// A target's id, and the project whose backups were read; empty for all.
+type Key = (u64, String);
 
 /// One read of a target, in flight or finished.
 #[derive(Clone)]
@@ -66,11 +69,17 @@ impl Catalog {
         let caller = &viewer.caller;
         let targets = mdm_read!(caller, Backups.list_targets(ListRequest::default()))?.targets;
         let jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
-        self.reads().retain(|id, _| targets.iter().any(|target| target.id == *id));
+        self.reads().retain(|(id, _), _| targets.iter().any(|target| target.id == *id));
         let wait = if viewer.session.is_some() { PAGE_WAIT } else { API_WAIT };
         let listings = targets.iter().filter(|target| only.is_empty() || target.name == only).map(|target| {
             let last_job_ms = jobs.iter().filter(|job| job.target == target.name).map(|job| job.finished_at_ms).max();
-            self.get(target, last_job_ms.unwrap_or(0), wait, read_target(caller.clone(), target.name.clone()))
+            let project = viewer.project.as_ref().map_or("", |project| &project.name);
+            self.get(
+                (target, project),
+                last_job_ms.unwrap_or(0),
+                wait,
+                read_target(caller.clone(), target.name.clone()),
+            )
         });
         Ok(join_all(listings).await)
     }
@@ -78,21 +87,22 @@ impl Catalog {
     /// Returns a target's listing, and runs `read` in the background if the cached one is outdated.
     async fn get(
         &self,
-        target: &BackupTarget,
+        (target, project): (&BackupTarget, &str),
         last_job_ms: u64,
         wait: Duration,
         read: impl Future<Output = Listing> + Send + 'static,
     ) -> Listing {
         let mut current = {
             let mut reads = self.reads();
-            match reads.get(&target.id) {
+            let key = (target.id, project.to_owned());
+            match reads.get(&key) {
                 Some(known) if !known.is_outdated(last_job_ms) => known.clone(),
                 known => {
                     let (sender, result) = watch::channel(None);
                     tokio::spawn(async move { sender.send_replace(Some((read.await, Instant::now()))) });
                     let previous = known.map(Read::backups).unwrap_or_default();
                     let new = Read { last_job_ms, started: Instant::now(), result, previous };
-                    reads.insert(target.id, new.clone());
+                    reads.insert(key, new.clone());
                     new
                 }
             }
@@ -106,7 +116,7 @@ impl Catalog {
         Listing { target: name.clone(), backups: current.backups(), problem }
     }
 
-    fn reads(&self) -> std::sync::MutexGuard<'_, HashMap<u64, Read>> {
+    fn reads(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Read>> {
         self.0.lock().expect("no code panics while it holds this lock")
     }
 }
@@ -173,15 +183,15 @@ mod tests {
         let (catalog, target) = (Catalog::default(), BackupTarget::default());
         let summary = |listing: Listing| (listing.backups.len(), listing.problem.unwrap_or_default());
         for (last_job_ms, in_target, shown) in [(1, 1, 1), (1, 2, 1), (2, 2, 2)] {
-            let listing = catalog.get(&target, last_job_ms, API_WAIT, ready(holding(in_target))).await;
+            let listing = catalog.get((&target, ""), last_job_ms, API_WAIT, ready(holding(in_target))).await;
             assert_eq!(summary(listing), (shown, String::new()));
         }
         let failed = Listing { problem: Some("refused".to_owned()), ..Listing::default() };
-        assert_eq!(summary(catalog.get(&target, 3, API_WAIT, ready(failed)).await), (2, "refused".to_owned()));
+        assert_eq!(summary(catalog.get((&target, ""), 3, API_WAIT, ready(failed)).await), (2, "refused".to_owned()));
 
-        let (count, problem) = summary(catalog.get(&target, 4, Duration::ZERO, pending()).await);
+        let (count, problem) = summary(catalog.get((&target, ""), 4, Duration::ZERO, pending()).await);
         assert!(count == 2 && problem.contains("still being read"), "{problem}");
-        let second = catalog.get(&target, 5, Duration::from_millis(50), ready(holding(9))).await;
+        let second = catalog.get((&target, ""), 5, Duration::from_millis(50), ready(holding(9))).await;
         assert_eq!(second.backups.len(), 2, "the read in flight is the only one");
     }
 }

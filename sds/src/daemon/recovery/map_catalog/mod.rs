@@ -169,6 +169,7 @@ fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
         || any(&now.pools, &before.pools)
         || any(&now.domains, &before.domains)
         || any(&now.sdcs, &before.sdcs)
+        || now.projects != before.projects
         || now.pgs.len() != before.pgs.len()
         || servers.iter().any(|id| now.sds.get(id).map(server) != before.sds.get(id).map(server))
         || devices.iter().any(|id| now.devices.get(id).map(device) != before.devices.get(id).map(device))

@@ -89,18 +89,29 @@ impl Accounts {
         let name = validate::name("key", &create.name)?;
         let user = self.user_or_owner(create.user_id)?;
         let (hash, role) = (hash(&create.hash)?, users::role(&format!("key {name}"), create.role())?);
+        users::check_role(&format!("key {name}"), role, &create.project)?;
         if self.key_named(&name).is_some_and(|key| !key.is_expired(context.log_time)) {
             return Err(validate::exists("key", &name));
         }
         self.remove_credentials(|one| one.is_expired(context.log_time));
         let until = (create.valid_ms != 0).then(|| after(context.log_time, create.valid_ms));
-        let id = self.new_credential(context, user, hash, until, CredentialKind::Key { name, role })?;
+        let id = self.new_credential(
+            context,
+            user,
+            hash,
+            until,
+            CredentialKind::Key { name, role, project: create.project.clone() },
+        )?;
         created(id.0, false)
     }
 
     pub(in crate::state::apply) fn create_key_event(create: &proto::CreateKey) -> AuditEvent {
         let word = create.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();
-        AuditEvent::new("key.create", format!("key {}", create.name), format!("created with the role {word}"))
+        AuditEvent::new(
+            "key.create",
+            format!("key {}", create.name),
+            format!("created with the role {word}{}", users::in_project(&create.project)),
+        )
     }
 
     pub(in crate::state::apply) fn delete_key(&mut self, delete: &proto::DeleteKey) -> Effect {

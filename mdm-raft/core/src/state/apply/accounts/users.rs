@@ -22,17 +22,30 @@ impl Accounts {
             return Err(validate::limit(format!("user {name}"), MAX_USERS, "users"));
         }
         let role = role(&format!("user {name}"), create.role())?;
+        check_role(&format!("user {name}"), role, &create.project)?;
         let hash = password(&name, &create.password_hash)?;
         let id = UserId(context.revision.get());
         let created_at_ms = context.wall_time_ms;
-        self.users.put(User { id, name, role, disabled: false, created_at_ms, last_login_at_ms: 0 });
+        self.users.put(User {
+            id,
+            name,
+            role,
+            disabled: false,
+            created_at_ms,
+            last_login_at_ms: 0,
+            project: create.project.clone(),
+        });
         self.passwords.put(Password { user: id, hash });
         created(id.0, false)
     }
 
     pub(in crate::state::apply) fn create_user_event(create: &proto::CreateUser) -> AuditEvent {
         let role = Role::from_log(create.role()).map_or("nobody", Role::label);
-        AuditEvent::new("user.create", format!("user {}", create.name), format!("created as {role}"))
+        AuditEvent::new(
+            "user.create",
+            format!("user {}", create.name),
+            format!("created as {role}{}", in_project(&create.project)),
+        )
     }
 
     /// Changes a user's role, password or disabled flag, and revokes the user's login sessions and login codes. API
@@ -43,7 +56,11 @@ impl Accounts {
         let role = change.role.is_some().then(|| role(&object, change.role())).transpose()?;
         let hash = (!change.password_hash.is_empty()).then(|| password(&change.name, &change.password_hash));
         let hash = hash.transpose()?;
+        if let Some(user) = self.users.get(id) {
+            check_role(&object, role.unwrap_or(user.role), change.project.as_ref().unwrap_or(&user.project))?;
+        }
         self.users.update(id, |user| {
+            user.project = change.project.clone().unwrap_or_else(|| user.project.clone());
             user.role = role.unwrap_or(user.role);
             user.disabled = change.disabled.unwrap_or(user.disabled);
         });
@@ -61,6 +78,10 @@ impl Accounts {
         let phrases = [
             role.map(|role| format!("is {} now", role.label())),
             change.disabled.map(|disabled| if disabled { "was disabled" } else { "was enabled" }.to_owned()),
+            change.project.as_deref().map(|project| match project {
+                "" => "is in no project now".to_owned(),
+                project => format!("is in project {project} now"),
+            }),
             (!change.password_hash.is_empty()).then(|| "has a new password".to_owned()),
         ];
         let phrases: Vec<String> = phrases.into_iter().flatten().collect();
@@ -89,6 +110,17 @@ impl Accounts {
 /// Converts a command's role field, rejecting an unspecified role.
 pub(crate) fn role(object: &str, role: proto::Role) -> Result<Role, CommandRejection> {
     Role::from_log(role).ok_or_else(|| validate::invalid(object, "it needs a role: monitor, operator or admin"))
+}
+
+pub(super) fn check_role(object: &str, role: Role, project: &str) -> Result<(), CommandRejection> {
+    if role == Role::Admin && !project.is_empty() {
+        return Err(validate::invalid(object, "a project has no administrators; choose the role monitor or operator"));
+    }
+    Ok(())
+}
+
+pub(super) fn in_project(project: &str) -> String {
+    if project.is_empty() { String::new() } else { format!(" in project {project}") }
 }
 
 /// Validates a password hash computed by an MDM. The password itself never reaches the Raft log.

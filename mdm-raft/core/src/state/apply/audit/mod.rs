@@ -8,7 +8,7 @@ mod recovery;
 mod replicas;
 
 use object_names::counted;
-use pflex_proto::ids::ClientId;
+use pflex_proto::{ids::ClientId, pb::EntityKind};
 
 use super::{Accounts, Context, Effect, done, validate};
 use crate::{
@@ -16,7 +16,8 @@ use crate::{
     state::{
         PgState, feature,
         limits::MAX_EVENTS,
-        model::{Event, EventPart, Severity},
+        model::{Entity, Event, EventPart, Severity},
+        projects::common_project,
     },
 };
 
@@ -35,12 +36,21 @@ pub(super) struct AuditEvent {
     pub(super) who: String,
     pub(super) severity: Severity,
     pub(super) parts: Vec<EventPart>,
+    pub(super) project: String,
 }
 
 impl AuditEvent {
     pub(super) fn new(kind: &'static str, object: impl Into<String>, what: impl Into<String>) -> Self {
         let (object, what) = (object.into(), what.into());
-        Self { kind, object, what, who: LEADER.to_owned(), severity: Severity::Info, parts: Vec::new() }
+        Self {
+            kind,
+            object,
+            what,
+            who: LEADER.to_owned(),
+            severity: Severity::Info,
+            parts: Vec::new(),
+            project: String::new(),
+        }
     }
 
     /// Merges several audit events into one whose text lists the first `MAX_LISTED`. Each is also kept as a part.
@@ -82,6 +92,8 @@ impl feature::Audit {
         if let Some(session) = self.sessions.get(ClientId(command.client_id)) {
             audit_event.who.clone_from(&session.name);
         }
+        audit_event.project =
+            if command.project.is_empty() { self.project_of(&audit_event) } else { command.project.clone() };
         if let Some((groups, severity)) = self.summarize_pg_changes() {
             audit_event.what = format!("{}; {groups}", audit_event.what);
             audit_event.severity = audit_event.severity.max(severity);
@@ -111,11 +123,26 @@ impl feature::Audit {
             what: audit_event.what,
             who: audit_event.who,
             parts: audit_event.parts,
+            project: audit_event.project,
         });
         while self.events.len() > MAX_EVENTS {
             let Some(oldest) = self.events.values().next().map(|event| event.revision) else { return };
             self.remove::<Event>(oldest);
         }
+    }
+
+    /// Returns the project that sees an event which it did not cause: the one that owns all that was changed.
+    fn project_of(&self, event: &AuditEvent) -> String {
+        let noun = event.kind.split('.').next().unwrap_or_default();
+        if self.projects.is_empty() || !["volume", "snapshot", "schedule", "backup", "label"].contains(&noun) {
+            return String::new();
+        }
+        let volumes = self.volumes.changes().filter_map(|(_, before, now)| Some(now.or(before)?.project.as_str()));
+        let jobs = self.backups.jobs().changes().filter_map(|(_, before, now)| Some(now.or(before)?.project.as_str()));
+        let mapped = self.mappings.changes().map(|((id, _), ..)| Entity { kind: EntityKind::Volume, id: id.get() });
+        let schedules = self.policies.changes().map(|(id, ..)| Entity { kind: EntityKind::Schedule, id: id.0 });
+        let others = mapped.chain(schedules).chain(self.properties.changes().map(|(of, ..)| of));
+        common_project(volumes.chain(jobs).chain(others.map(|entity| self.projects().owner_of(entity))))
     }
 
     /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.
@@ -270,6 +297,9 @@ impl feature::Audit {
             Body::SignWithSecret(sign) => feature::Auth::sign_with_secret_event(sign),
             Body::DropSecret(drop) => feature::Auth::drop_secret_event(drop),
             Body::HoldEvictions(hold) => feature::Health::hold_evictions_event(hold),
+            Body::SetProject(set) => self.projects().set_event(set),
+            Body::DeleteProject(it) => AuditEvent::new("project.delete", format!("project {}", it.name), "deleted"),
+            Body::AssignProject(assign) => self.projects().assign_event(assign),
             Body::CreateUser(create) => Accounts::create_user_event(create),
             Body::ChangeUser(change) => Accounts::change_user_event(change),
             Body::DeleteUser(delete) => Accounts::delete_user_event(delete),

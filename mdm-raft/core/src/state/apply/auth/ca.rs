@@ -25,6 +25,7 @@ impl feature::Auth {
             name: founding.user.clone(),
             role: proto::Role::Admin.into(),
             password_hash: founding.password_hash.clone(),
+            project: String::new(),
         };
         // Validate first: a command must not be rejected after it has changed the state.
         let authority = founding.authority.as_ref().ok_or_else(missing)?;

@@ -9,8 +9,8 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
         auth::joining::JoinApplicant,
         feature,
-        limits::{MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_TEXT_BYTES},
-        model::{JoinToken, JoinTokenId, JoinUse, TokenHash},
+        limits::{MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_PROJECT_JOIN_TOKENS, MAX_TEXT_BYTES},
+        model::{JoinToken, JoinTokenId, JoinUse, Sdc, TokenHash},
         rows::config::ConfigRow,
     },
 };
@@ -37,6 +37,10 @@ impl feature::Auth {
         if part != ProcessRole::Sds && !(create.domain.is_empty() && create.fault_set.is_empty()) {
             return Err(validate::invalid("join token", "only a server (sds) has a protection domain and a fault set"));
         }
+        if !create.project.is_empty() {
+            self.check_project_token(context, part, &create.project)?;
+        }
+        self.check_same_project(part, &name, &create.project)?;
         if !create.domain.is_empty() {
             self.domain_or_only(&create.domain)?;
         }
@@ -72,8 +76,41 @@ impl feature::Auth {
             until: LogTime(context.log_time.get().saturating_add(create.valid_ms)),
             created_at_ms: context.wall_time_ms,
             used: None,
+            project: create.project.clone(),
         });
         created(id.0, false)
+    }
+
+    fn check_project_token(&self, context: Context, part: ProcessRole, project: &str) -> Result<(), CommandRejection> {
+        self.projects().named_or_none(project)?;
+        if part != ProcessRole::Sdc {
+            return Err(CommandRejection::new(
+                ErrorCode::NotAllowed,
+                "join token",
+                "only a client (sdc) joins a project",
+            ));
+        }
+        let held = self.join_tokens.values().filter(|token| token.project == project && token.until > context.log_time);
+        if held.count() >= MAX_PROJECT_JOIN_TOKENS {
+            return Err(validate::limit("join token", MAX_PROJECT_JOIN_TOKENS, "unexpired join tokens of one project"));
+        }
+        Ok(())
+    }
+
+    /// A token never hands a client, with its volumes, from one project to another.
+    fn check_same_project(&self, part: ProcessRole, name: &str, project: &str) -> Result<(), CommandRejection> {
+        let Some(holder) = self.sdc_by_name(name).filter(|_| part == ProcessRole::Sdc) else { return Ok(()) };
+        let mut mapped = self.mappings_to(holder.id).filter_map(|mapping| self.volume(mapping.volume));
+        let is_shared = !project.is_empty() && mapped.any(|volume| volume.project != project);
+        let what = match project {
+            _ if holder.project == project && !is_shared => return Ok(()),
+            _ if holder.project == project => {
+                "volumes outside its project are mapped to it; an administrator must unmap them first".to_owned()
+            }
+            "" => format!("it belongs to project {0}; give --project {0}, or choose another name", holder.project),
+            _ => "a client outside this project has the name; choose another".to_owned(),
+        };
+        Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("sdc {name}"), what))
     }
 
     pub(in crate::state::apply) fn create_join_token_event(create: &proto::CreateJoinToken) -> AuditEvent {
@@ -169,6 +206,7 @@ impl feature::Auth {
             let object = format!("{} {}", token.part, join.name);
             return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, "it is active, and keeps its name"));
         }
+        self.check_same_project(token.part, &token.name, &token.project)?;
         let if_not_exists = !token.name.is_empty() || join.takes_over;
         let name = match (token.name.as_str(), join.name.as_str()) {
             ("", "") => self.free_name(token.part),
@@ -182,7 +220,12 @@ impl feature::Auth {
             self.topology_mut().create_sdc(&proto::CreateSdc { name, if_not_exists })
         };
         match answer {
-            Ok(Answer::Created(created)) => Ok(created.id),
+            Ok(Answer::Created(created)) => {
+                if let Some(id) = u32::try_from(created.id).ok().filter(|_| !token.project.is_empty()) {
+                    self.update::<Sdc>(id.into(), |sdc| sdc.project.clone_from(&token.project));
+                }
+                Ok(created.id)
+            }
             Ok(_) => Err(CommandRejection::new(
                 ErrorCode::Invalid,
                 "join",

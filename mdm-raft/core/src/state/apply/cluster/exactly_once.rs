@@ -169,6 +169,7 @@ impl feature::Sessions {
         &mut self,
         context: Context,
         open: &proto::OpenClientSession,
+        project: &str,
     ) -> Effect {
         let name = validate::text("session", "name", &open.name)?;
         // Idle exactly-once sessions are purged here, the only place where the table can be full.
@@ -190,7 +191,7 @@ impl feature::Sessions {
         });
         let user = Some(UserId(open.user_id)).filter(|user| user.0 != 0);
         let (last_seen, low_water) = (context.log_time, ClientSequence(0));
-        self.put(Session { client, name, last_seen, low_water, stored_weight: 0, user });
+        self.put(Session { client, name, last_seen, low_water, stored_weight: 0, user, project: project.to_owned() });
         Ok(Answer::SessionOpened(proto::SessionOpened { client_id: client.get() }))
     }
 

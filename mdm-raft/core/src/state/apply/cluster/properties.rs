@@ -21,7 +21,7 @@ impl feature::Admin {
         match &command.body {
             Some(body) if command.version >= PROPERTIES_VERSION && body.refers_by_id() => {
                 let body = Some(body.clone().resolved(|kind, name| self.resolve(kind, name)));
-                Cow::Owned(Command { body, ..*command })
+                Cow::Owned(Command { body, project: command.project.clone(), ..*command })
             }
             Some(_) | None => Cow::Borrowed(command),
         }
@@ -134,16 +134,18 @@ impl feature::Admin {
     }
 
     /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current
-    /// values.
+    /// values, or get the defaults in a new mapping.
     pub(in crate::state::apply) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
         let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
         let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));
+        let (iops, bandwidth) =
+            now.map_or_else(|| self.volumes().default_limits(&map.volume), |now| (now.iops_limit, now.bandwidth_limit));
         proto::MapVolume {
             volume: map.volume.clone(),
             sdc: map.sdc.clone(),
             access: map.access,
-            iops_limit: map.iops_limit.or(now.map(|now| now.iops_limit)).unwrap_or(0),
-            bandwidth_limit: map.bandwidth_limit.or(now.map(|now| now.bandwidth_limit)).unwrap_or(0),
+            iops_limit: map.iops_limit.unwrap_or(iops),
+            bandwidth_limit: map.bandwidth_limit.unwrap_or(bandwidth),
             records_identity: map.records_identity,
         }
     }

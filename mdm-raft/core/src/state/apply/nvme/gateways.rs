@@ -24,6 +24,7 @@ impl feature::Nvme {
         if sdc.nvme_host.is_some() {
             return Err(validate::invalid(object, "it is an NVMe host; a gateway is a client that runs `pflex sdc`"));
         }
+        self.projects().check_may_serve_all(sdc.id)?;
         let Some(address) = address_of(sdc, &enable.address) else {
             return Err(validate::invalid(object, "give --address with the IP address at which hosts reach it"));
         };

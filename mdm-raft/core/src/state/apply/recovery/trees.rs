@@ -237,5 +237,6 @@ pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Resu
         policy: None,
         tick: (raw.policy_id != 0).then_some(tick),
         protected,
+        project: raw.project,
     })
 }

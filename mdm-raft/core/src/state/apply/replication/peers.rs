@@ -126,6 +126,7 @@ impl feature::Replications {
         let mut workers: Vec<PeerWorker> = Vec::new();
         for proto::NamedPeerWorker { client, address } in named {
             let sdc_id = self.named_sdc(client)?.id.get();
+            self.projects().check_may_serve_all(sdc_id.into())?;
             if workers.iter().any(|other| other.sdc_id == sdc_id) {
                 return Err(validate::invalid(object, format!("client {client} is listed twice")));
             }
@@ -135,8 +136,8 @@ impl feature::Replications {
             workers.push(PeerWorker { sdc_id, address: address.clone() });
         }
         if workers.is_empty() {
-            let (Some(only), 1) = (self.nvme().all_client_daemons().next(), self.nvme().all_client_daemons().count())
-            else {
+            let mut clients = self.nvme().all_client_daemons().filter(|sdc| sdc.project.is_empty());
+            let (Some(only), None) = (clients.next(), clients.next()) else {
                 let what = "name the clients that transfer its data with --worker; see `pflex sdc list`";
                 return Err(validate::invalid(object, what));
             };

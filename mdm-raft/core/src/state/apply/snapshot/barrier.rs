@@ -145,6 +145,12 @@ impl StagedBarrier {
         }
         let is_for_user = self.purpose.makes_volumes() && !self.is_internal;
         state.snapshots().check_can_add_layer(volume, self.purpose, is_for_user)?;
+        if is_for_user && self.purpose.makes_snapshots() && !volume.project.is_empty() {
+            let staged = self.volumes.iter().filter_map(|one| state.volume(one.volume));
+            state
+                .projects()
+                .check_snapshots(&volume.project, 1 + staged.filter(|it| it.project == volume.project).count())?;
+        }
         self.heads.push(self.staged_trees.next_head(state, volume, is_for_user, None)?);
         self.names.insert(name.clone());
         self.volumes.push(BarrierVolume { volume: volume.id, from: volume.head, name });

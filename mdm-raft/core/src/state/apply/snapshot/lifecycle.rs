@@ -93,6 +93,7 @@ impl feature::Snapshots {
             let what = "it is protected and cannot be made writable; clone it instead";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
+        self.projects().check_quota(&object, &snapshot.project, snapshot.size.get())?;
         if let Some(pool) = self.pools.get(snapshot.pool) {
             self.volumes().check_overcommit(&object, pool, snapshot.size, ByteCount(0))?;
         }
@@ -199,7 +200,7 @@ impl feature::Snapshots {
     }
 
     /// Checks the volume count limits for one new snapshot or clone of each of `copied`. If these are writable
-    /// (`written`), also checks the pool's over-commit limit.
+    /// (`written`), also checks the pool's over-commit limit and the project's quota.
     pub(in crate::state::apply) fn check_snapshot_limits<'a>(
         &self,
         copied: impl Iterator<Item = &'a Volume> + Clone,
@@ -211,7 +212,10 @@ impl feature::Snapshots {
         }
         let mut trees: BTreeMap<VtreeId, usize> = BTreeMap::new();
         let mut bytes: BTreeMap<PoolId, u64> = BTreeMap::new();
+        let mut projects: BTreeMap<&str, u64> = BTreeMap::new();
         for volume in copied {
+            let sum = projects.entry(&volume.project).or_default();
+            *sum = sum.saturating_add(volume.size.get());
             *trees.entry(volume.vtree).or_default() += 1;
             let sum = bytes.entry(volume.pool).or_default();
             *sum = sum.saturating_add(volume.size.get());
@@ -226,6 +230,9 @@ impl feature::Snapshots {
                     .volumes()
                     .unless_flattening(tree, validate::limit(format!("volume {first}"), MAX_TREE_VOLUMES, of)));
             }
+        }
+        for (project, bytes) in projects.into_iter().filter(|_| written) {
+            self.projects().check_quota("volume", project, bytes)?;
         }
         for (pool, bytes) in bytes.into_iter().filter(|_| written) {
             if let Some(pool) = self.pools.get(pool) {

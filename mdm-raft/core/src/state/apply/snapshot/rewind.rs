@@ -50,6 +50,7 @@ impl feature::Snapshots {
         let mut staged = StagedBarrier::new(BarrierPurpose::Restore { snapshot: snapshot.id });
         staged.add(self, volume, &name)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
+            self.projects().check_quota(&object, &volume.project, snapshot.size.get() - volume.size.get())?;
             self.volumes().check_overcommit(&object, pool, snapshot.size, volume.size)?;
         }
         // If the volume tree has no room for the layer that the restore needs, fail now rather than after pausing IO.

@@ -165,7 +165,9 @@ impl feature::Snapshots {
             self.replications_mut().forget_peer_schedule(id);
             return done(id.get());
         }
-        let policy = self.named_policy(&follow.policy)?.id;
+        let policy = self.named_policy(&follow.policy)?;
+        feature::Projects::check_schedule(policy, &volume.name, &volume.project)?;
+        let policy = policy.id;
         self.replications().check_not_standby(volume)?;
         if frozen {
             let what = "it is a read-only snapshot; only writable volumes can be on a schedule";

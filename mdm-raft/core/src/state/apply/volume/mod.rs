@@ -2,6 +2,7 @@
 
 mod flatten;
 pub(super) mod key_rewrap;
+mod rate_limits;
 mod revocation;
 mod settings;
 pub(super) mod volume_move;
@@ -12,6 +13,7 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
+use self::rate_limits::{describe_bandwidth, describe_iops};
 use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split, validate};
 use crate::{
     command::{Answer, ErrorCode, proto},
@@ -26,7 +28,7 @@ use crate::{
 };
 
 impl feature::Volumes {
-    pub(super) fn create_volume(&mut self, context: Context, create: &proto::CreateVolume) -> Effect {
+    pub(super) fn create_volume(&mut self, context: Context, create: &proto::CreateVolume, project: &str) -> Effect {
         let name = validate::name("volume", &create.name)?;
         if let Some(volume) = self.volume_by_name(&name).filter(|_| create.if_not_exists) {
             return created(volume.id.get(), true);
@@ -42,18 +44,19 @@ impl feature::Volumes {
             );
             return Err(validate::invalid(object, what));
         }
-        let pool = self.pool_or_only(&create.pool)?;
+        let pool = self.projects().pool_for(&object, project, &create.pool)?;
         let pool_id = pool.id;
         if self.pgs_of(pool_id).next().is_none() {
             let what = self.causes().describe_unplaced(pool);
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
+        self.projects().check_quota(&object, project, size.get())?;
         self.check_overcommit(&object, pool, size, ByteCount(0))?;
         if self.volumes.len() >= MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
         let id = self.add_empty_volume(context, name, pool_id, size, create.wrapped_key.clone());
-        self.update::<Volume>(id, |volume| volume.token_mode = token_mode);
+        self.update::<Volume>(id, |volume| (volume.token_mode, volume.project) = (token_mode, project.to_owned()));
         created(id.get(), false)
     }
 
@@ -89,6 +92,7 @@ impl feature::Volumes {
             policy: None,
             tick: None,
             protected: None,
+            project: String::new(),
         });
         self.erasure_mut().skip_base_layer(context, id);
         id
@@ -168,6 +172,7 @@ impl feature::Volumes {
         }
         self.snapshots().check_no_open_barrier(volume)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| !volume.frozen) {
+            self.projects().check_quota(&object, &volume.project, size.get() - old.get())?;
             self.check_overcommit(&object, pool, size, old)?;
         }
         self.update::<Volume>(id, |volume| volume.size = size);
@@ -252,33 +257,6 @@ impl feature::Volumes {
         let access = if map.access() == proto::Access::ReadOnly { "read-only" } else { "read-write" };
         let what = format!("mapped to client {}, {access}{}", map.sdc, limits);
         AuditEvent::new("volume.map", format!("volume {}", map.volume), what)
-    }
-
-    /// Changes a mapping's rate limits. IO tokens stay valid, and clients get the limits from the cluster map.
-    pub(super) fn limit_mapping(&mut self, limit: &proto::LimitMapping) -> Effect {
-        let volume = self.named_volume(&limit.volume)?.id;
-        let sdc = self.named_sdc(&limit.sdc)?.id;
-        let Some(mapping) = self.mapping(volume, sdc).cloned() else {
-            let object = format!("volume {}", limit.volume);
-            return Err(CommandRejection::new(
-                ErrorCode::NotFound,
-                object,
-                format!("it is not mapped to client {}", limit.sdc),
-            ));
-        };
-        self.put(Mapping {
-            iops_limit: limit.iops_limit.unwrap_or(mapping.iops_limit),
-            bandwidth_limit: limit.bandwidth_limit.unwrap_or(mapping.bandwidth_limit),
-            ..mapping
-        });
-        done(volume.get())
-    }
-
-    pub(super) fn limit_mapping_event(limit: &proto::LimitMapping) -> AuditEvent {
-        let limits = [limit.iops_limit.map(describe_iops), limit.bandwidth_limit.map(describe_bandwidth)];
-        let limits = limits.into_iter().flatten().collect::<Vec<_>>().join(", ");
-        let what = format!("limits of client {} set to {limits}", limit.sdc);
-        AuditEvent::new("volume.limits", format!("volume {}", limit.volume), what)
     }
 
     /// Unmaps a volume and raises its epoch, which revokes its IO tokens (safety rule S20). The API then waits for the
@@ -395,12 +373,4 @@ pub(super) fn volume_size(object: &str, bytes: u64) -> Result<ByteCount, Command
         ));
     }
     Ok(ByteCount(bytes))
-}
-
-fn describe_iops(limit: u64) -> String {
-    if limit == 0 { "unlimited IOPS".to_owned() } else { format!("{limit} IOPS") }
-}
-
-fn describe_bandwidth(limit: u64) -> String {
-    if limit == 0 { "unlimited bandwidth".to_owned() } else { format!("{}/s", format_size(limit)) }
 }

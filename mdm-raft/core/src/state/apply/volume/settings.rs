@@ -48,7 +48,7 @@ impl feature::Volumes {
         self.admin_mut().put_properties(row);
     }
 
-    fn migrated_properties(&self, volume: VolumeId) -> Properties {
+    pub(super) fn migrated_properties(&self, volume: VolumeId) -> Properties {
         let of = Entity { kind: EntityKind::Volume, id: volume.get() };
         let mut row = self.properties_of(of).cloned().unwrap_or_else(|| Properties::none(of));
         row.migrate();

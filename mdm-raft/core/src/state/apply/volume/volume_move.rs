@@ -74,6 +74,7 @@ impl feature::Volumes {
         if let Some(moving) = self.move_of(volume).filter(|moving| moving.to_pool == pool.id && !moving.background) {
             return created(moving.to_tree.get(), true);
         }
+        self.projects().check_pool(&object, &volume.project, pool.id)?;
         let family = self.family_of(volume);
         family.iter().try_for_each(|volume| self.snapshots().check_no_open_barrier(volume))?;
         let is_alone = family.len() == self.snapshots().volumes_of_tree(tree).count();

@@ -3,7 +3,7 @@
 //! The worker writes an empty layer in each volume's tree, and one command puts all volumes on those layers. They
 //! cannot be mapped meanwhile, so neither this nor the safety snapshots need a barrier.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{ids::ByteCount, internal_volume};
 
@@ -28,6 +28,7 @@ impl feature::Backups {
             return Err(validate::invalid("restore", "a volume that is restored in place stays in its pool"));
         }
         let (mut trees, mut planned, mut seen) = (StagedTrees::default(), Vec::new(), BTreeSet::new());
+        let mut needed: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
         for (entry, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
             let Some(name) = start.names.get(&entry.name).or(start.names.is_empty().then_some(&entry.name)) else {
                 continue;
@@ -37,6 +38,11 @@ impl feature::Backups {
                 return Err(validate::invalid(format!("volume {name}"), "the name is given twice"));
             }
             let size = self.check_can_replace(volume, stored)?;
+            let (growth, snapshots) = needed.entry(&volume.project).or_default();
+            (*growth, *snapshots) =
+                (growth.saturating_add(size.get().saturating_sub(volume.size.get())), *snapshots + 1);
+            self.projects().check_quota(&format!("volume {name}"), &volume.project, *growth)?;
+            self.projects().check_snapshots(&volume.project, *snapshots)?;
             let safety =
                 self.replications().safety_snapshot(context, volume, &format!("before-restore.job-{}", job.id.0))?;
             let head = trees.add_layer(self, volume, volume.head, None)?;
@@ -78,6 +84,13 @@ impl feature::Backups {
         let Some(job) = self.all_backup_jobs().find(replaces_it) else { return Ok(()) };
         let what = format!("a backup is being restored into it; wait, or run `pflex backup job cancel {}`", job.id.0);
         Err(CommandRejection::new(ErrorCode::InUse, format!("volume {}", volume.name), what))
+    }
+
+    /// Returns by how much each running restore will enlarge a volume of `project`.
+    pub(in crate::state::apply) fn growth_in_place(&self, project: &str) -> Vec<u64> {
+        let replaced = self.all_backup_jobs().flat_map(|job| self.replaced_by(job));
+        let own = replaced.filter(|(volume, _)| volume.project == project);
+        own.map(|(volume, staging)| staging.size.get().saturating_sub(volume.size.get())).collect()
     }
 
     /// Returns each volume that `job` restores in place, with its staging volume.

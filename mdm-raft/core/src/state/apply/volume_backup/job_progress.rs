@@ -125,6 +125,7 @@ impl feature::Backups {
             done_bytes: 0,
             stored_bytes: 0,
             lost: Vec::new(),
+            project: job.project.clone(),
         };
         if self.backups.history.len() >= MAX_BACKUP_JOBS_KEPT
             && let Some(oldest) = self.finished_backup_jobs().min_by_key(|job| job.revision).map(|job| job.id)
@@ -133,6 +134,11 @@ impl feature::Backups {
         }
         self.tables().jobs.remove(job.id);
         self.tables().history.put(finished);
+    }
+
+    /// Returns the project of a job, finished or not; `None` if there is no such job.
+    pub fn project_of_job(&self, id: JobId) -> Option<&str> {
+        self.backup_job(id).map(|job| job.project.as_str()).or_else(|| Some(&self.finished_backup_job(id)?.project))
     }
 
     /// Returns the names of the volumes that a job reads, or that a restore creates.

@@ -1,6 +1,6 @@
 //! Creates backup jobs, together with the internal volumes that they read or write.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_base::name::quoted;
 use pflex_proto::{
@@ -19,6 +19,7 @@ use crate::{
             MAX_VOLUMES,
         },
         model::{BackupJob, BackupJobKind, BackupJobVolume, JobId, TargetId, TokenMode, Volume},
+        projects::common_project,
     },
 };
 
@@ -54,6 +55,7 @@ impl feature::Backups {
             job.volumes.push(volume);
         }
         self.snapshots().check_snapshot_limits(sources.iter(), false)?;
+        job.project = common_project(sources.iter().map(|source| source.project.as_str()));
         let (suffix, writable) = (job.suffix(), sources.iter().filter(|source| !source.frozen).collect::<Vec<_>>());
         if !writable.is_empty() {
             let staged = self.volumes().stage_internal_snapshots(&writable, &suffix)?;
@@ -83,7 +85,8 @@ impl feature::Backups {
         if start.in_place {
             return self.start_in_place(context, job, start, manifest);
         }
-        let pool = self.pool_or_only(&self.resolve(EntityKind::Pool, &start.pool))?;
+        let pool = self.projects().pool_for(&object, &job.project, &self.resolve(EntityKind::Pool, &start.pool))?;
+        let mut charged: BTreeMap<&str, u64> = BTreeMap::new();
         let (mut staging, mut names) = (Vec::new(), BTreeSet::new());
         for (volume, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
             let Some(name) = start.names.get(&volume.name).or(start.names.is_empty().then_some(&volume.name)) else {
@@ -98,7 +101,17 @@ impl feature::Backups {
             }
             let size = self.volumes().check_new_staging(&name, pool, stored.size_bytes, &stored.wrapped_key)?;
             let volume = BackupJobVolume { settings: stored.settings.clone(), ..volume };
-            staging.push((volume, name, size, stored.wrapped_key.clone()));
+            let sum = charged.entry(&stored.project).or_default();
+            *sum = sum.saturating_add(size.get());
+            staging.push((volume, name, size, stored));
+        }
+        for (project, bytes) in charged.into_iter().filter(|(project, _)| !project.is_empty()) {
+            // A project that this cluster lacks is created with its volumes.
+            if self.projects().by_name(project).is_none() {
+                self.projects().new_project(project)?;
+            }
+            self.projects().check_pool(&object, project, pool.id)?;
+            self.projects().check_quota(&object, project, bytes)?;
         }
         let total = staging.iter().fold(0_u64, |sum, (_, _, size, _)| sum.saturating_add(size.get()));
         self.volumes().check_overcommit(&object, pool, ByteCount(total), ByteCount(0))?;
@@ -106,10 +119,11 @@ impl feature::Backups {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
         let (pool, suffix) = (pool.id, job.suffix());
-        for (volume, name, size, wrapped_key) in staging {
+        for (volume, name, size, stored) in staging {
             let name = internal_volume::name(&name, &suffix);
-            let internal = Some(self.volumes_mut().add_empty_volume(context, name, pool, size, wrapped_key));
-            job.volumes.push(BackupJobVolume { internal, ..volume });
+            let id = self.volumes_mut().add_empty_volume(context, name, pool, size, stored.wrapped_key.clone());
+            self.update::<Volume>(id, |staging| staging.project.clone_from(&stored.project));
+            job.volumes.push(BackupJobVolume { internal: Some(id), ..volume });
         }
         created(self.enqueue(job).0, false)
     }
@@ -137,6 +151,7 @@ impl feature::Backups {
             created_wall_ms: context.wall_time_ms,
             taken_wall_ms: context.wall_time_ms,
             volumes: Vec::new(),
+            project: String::new(),
         }
     }
 
@@ -205,7 +220,12 @@ impl feature::Backups {
         let is_name = |name: &str| name.len() <= MAX_SNAPSHOT_NAME_BYTES && name.bytes().all(|c| c.is_ascii_graphic());
         if manifest.volumes.len() > MAX_BARRIER_VOLUMES
             || manifest.schedule.len() > MAX_NAME_BYTES
-            || !manifest.volumes.iter().map(|volume| &volume.name).chain([&manifest.schedule]).all(|name| is_name(name))
+            || !manifest
+                .volumes
+                .iter()
+                .flat_map(|volume| [&volume.name, &volume.project])
+                .chain([&manifest.schedule])
+                .all(|name| is_name(name))
         {
             return Err(validate::invalid(
                 format!("backup {backup}"),
@@ -223,7 +243,8 @@ impl feature::Backups {
             is_newest: self.has_attributes() && newest_of(VolumeId(volume.volume_id)) == Some(&backup),
         };
         let (schedule, volumes) = (manifest.schedule.clone(), manifest.volumes.iter().map(volume).collect());
-        Ok((BackupJob { backup, schedule, volumes, ..self.draft_job(context, kind, target) }, manifest))
+        let project = common_project(manifest.volumes.iter().map(|volume| volume.project.as_str()));
+        Ok((BackupJob { backup, schedule, volumes, project, ..self.draft_job(context, kind, target) }, manifest))
     }
 }
 

@@ -195,7 +195,13 @@ impl feature::Backups {
             return Err(validate::invalid(target.object(), "no URL was given"));
         }
         if set.workers.is_none() {
-            target.workers = self.nvme().all_client_daemons().map(|sdc| sdc.id).take(2).collect();
+            target.workers = self
+                .nvme()
+                .all_client_daemons()
+                .filter(|sdc| sdc.project.is_empty())
+                .map(|sdc| sdc.id)
+                .take(2)
+                .collect();
             let what = match target.workers.len() {
                 0 => "a client must run its jobs, and the cluster has none; add one with `pflex sdc add`",
                 1 => return Ok(target),
@@ -213,6 +219,7 @@ impl feature::Backups {
         let mut workers = Vec::new();
         for name in names {
             let id = self.named_sdc(&self.resolve(EntityKind::Sdc, name))?.id;
+            self.projects().check_may_serve_all(id)?;
             if !workers.contains(&id) {
                 workers.push(id);
             }

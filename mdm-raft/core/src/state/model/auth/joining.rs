@@ -74,6 +74,8 @@ pub struct JoinToken {
     /// The process that used the join token. A used token is kept until it expires, so that this process can retry and
     /// any other gets a precise error.
     pub used: Option<JoinUse>,
+    /// The project of the client that joins; empty if none.
+    pub project: String,
 }
 
 impl JoinToken {

@@ -23,6 +23,8 @@ pub struct User {
     pub created_at_ms: u64,
     /// Time of the last login by wall clock, for display; 0 if never.
     pub last_login_at_ms: u64,
+    /// The project that the user is confined to; empty for the whole cluster.
+    pub project: String,
 }
 
 /// The argon2 hash of a user's password, as a PHC string. It has its own table because backups exclude it.
@@ -83,6 +85,8 @@ pub enum CredentialKind {
         name: String,
         /// The API key's role, capped by the current role of its user.
         role: Role,
+        /// The project that the key is confined to, in place of its user's; empty if none.
+        project: String,
     },
     /// A one-time code for logging in without a password.
     Code,

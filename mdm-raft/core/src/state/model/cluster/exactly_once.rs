@@ -21,6 +21,8 @@ pub struct Session {
     pub stored_weight: u32,
     /// The user who opened the session and alone may use it; `None` if the caller was not logged in.
     pub user: Option<UserId>,
+    /// The project whose credentials alone may use the session; empty if none.
+    pub project: String,
 }
 
 /// The outcome of a request's first execution, stored for its retries.

@@ -48,6 +48,8 @@ pub struct Policy {
     pub secure: bool,
     /// The earlier names that its snapshots still carry, oldest first.
     pub former_names: Vec<FormerName>,
+    /// The project that owns the schedule and all its volumes; empty if none does.
+    pub project: String,
 }
 
 /// A name that a schedule had before it was renamed.

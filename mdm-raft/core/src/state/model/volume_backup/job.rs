@@ -68,6 +68,8 @@ pub struct BackupJob {
     pub taken_wall_ms: u64,
     /// The volumes that the job reads or restores.
     pub volumes: Vec<BackupJobVolume>,
+    /// The project of all the job's volumes; empty if they have none, or several.
+    pub project: String,
 }
 
 impl BackupJob {
@@ -158,6 +160,8 @@ pub struct FinishedBackupJob {
     pub stored_bytes: u64,
     /// What a salvage could not read.
     pub lost: Vec<LostRange>,
+    /// As in [`BackupJob`].
+    pub project: String,
 }
 
 /// What the cluster knows of the backups of one existing volume in one target.

@@ -40,6 +40,11 @@ impl BackupSchedule {
     pub fn interval_minutes(&self, policy: &Policy) -> u32 {
         self.every_minutes.max(policy.every_minutes)
     }
+
+    /// Returns the time between two backups as it really is: each takes the snapshot that is nearest to the interval.
+    pub fn minutes_between(&self, policy: &Policy) -> u32 {
+        (self.interval_minutes(policy) - policy.every_minutes / 2).next_multiple_of(policy.every_minutes.max(1))
+    }
 }
 
 /// The results of a series of scheduled backups.

@@ -17,7 +17,7 @@ const REFRESH: [u8; 32] = [2; 32];
 
 pub(crate) fn create_user(name: &str, role: proto::Role) -> Body {
     let password_hash = "$argon2id$not-a-real-one".to_owned();
-    Body::CreateUser(proto::CreateUser { name: name.into(), role: role.into(), password_hash })
+    Body::CreateUser(proto::CreateUser { name: name.into(), role: role.into(), password_hash, ..Default::default() })
 }
 
 pub(crate) fn change_user(name: &str, change: proto::ChangeUser) -> Body {
@@ -35,7 +35,14 @@ pub(crate) fn open_login(user_id: u64, code_id: u64) -> Body {
 
 pub(crate) fn create_key(name: &str, user_id: u64, valid_ms: u64) -> Body {
     let role = proto::Role::Operator.into();
-    Body::CreateKey(proto::CreateKey { name: name.into(), role, user_id, hash: ACCESS.to_vec(), valid_ms })
+    Body::CreateKey(proto::CreateKey {
+        name: name.into(),
+        role,
+        user_id,
+        hash: ACCESS.to_vec(),
+        valid_ms,
+        ..Default::default()
+    })
 }
 
 impl World {
@@ -145,7 +152,12 @@ fn a_retry_with_another_password_hash_is_the_same_request() {
     let request = Request { client: session.client_id.into(), sequence: 1.into(), low_water: 0.into() };
     let create = |hash: &str| {
         let role = proto::Role::Admin.into();
-        Body::CreateUser(proto::CreateUser { name: "alice".into(), role, password_hash: hash.into() })
+        Body::CreateUser(proto::CreateUser {
+            name: "alice".into(),
+            role,
+            password_hash: hash.into(),
+            ..Default::default()
+        })
     };
     let first = world.apply_once(request, create("$argon2id$one"));
     assert_eq!(world.apply_once(request, create("$argon2id$two")), first);
@@ -191,7 +203,7 @@ fn invalid_input_is_rejected() {
     assert_eq!(world.refused(create_user("alice", proto::Role::Admin)), ErrorCode::AlreadyExists);
     assert_eq!(world.refused(create_user("a b", proto::Role::Admin)), ErrorCode::Invalid);
     assert_eq!(world.refused(create_user("bob", proto::Role::Unspecified)), ErrorCode::Invalid);
-    let plain = proto::CreateUser { name: "bob".into(), role: 1, password_hash: "secret".into() };
+    let plain = proto::CreateUser { name: "bob".into(), role: 1, password_hash: "secret".into(), ..Default::default() };
     assert_eq!(world.refused(Body::CreateUser(plain)), ErrorCode::Invalid, "a password is never stored as it is");
     assert_eq!(world.refused(delete_user("bob")), ErrorCode::NotFound);
     assert_eq!(world.refused(open_login(99, 0)), ErrorCode::NotFound);

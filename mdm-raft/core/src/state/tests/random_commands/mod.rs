@@ -5,6 +5,7 @@
 
 mod coded_pools;
 mod generators;
+mod projects;
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Tests of the snapshot scheduler with the real state: runs and retention stay correct through changes, outages and
 //! leader changes.
 
-use pflex_proto::ids::LogTime;
+use pflex_proto::{ids::LogTime, pb::ProjectChange};
 
 use super::{
     barrier::{abandon, begin, end, take_snapshots},
@@ -13,7 +13,7 @@ use crate::{
     planner::schedules::{Clocks, RunHistory, Scheduler, next_in_ms, prepare_change, retention},
     state::{
         model::Policy,
-        tests::testing::world::{GIB, World, create_volume, lost, returned},
+        tests::testing::world::{GIB, World, create_project, create_volume, lost, returned},
     },
 };
 
@@ -465,4 +465,18 @@ fn a_secure_schedule_protects_each_snapshot_for_its_retention_and_then_deletes_i
     assert_eq!(["v@s.45", "v@s.55", "v@s.60"].map(minutes_left), [15, 10, 30]);
     assert_eq!(cluster.world.refused(delete_volume("v@s.55")), ErrorCode::Precondition);
     assert_eq!(cluster.world.refused(set_flags(None, Some(false))), ErrorCode::Precondition);
+}
+
+#[test]
+fn a_project_at_its_snapshot_limit_does_not_hold_up_other_volumes() {
+    for is_secure in [false, true] {
+        let mut cluster = Cluster::new(1, &[9]);
+        let mut commands = vec![create_volume("x", GIB), assign_policy("x", "s"), set_flags(None, Some(is_secure))];
+        commands.extend(create_project(ProjectChange { max_snapshots: Some(1), ..Default::default() }, &["v", "w"]));
+        commands.into_iter().for_each(|body| drop(cluster.world.ok(body)));
+        cluster.run(3);
+        cluster.wait_ms(1_000);
+        assert_eq!([cluster.kept("v"), cluster.kept("w"), cluster.kept("x")], ["1", "", "1 2 3"]);
+        assert!(cluster.failure().contains("project set shop"), "{}", cluster.failure());
+    }
 }

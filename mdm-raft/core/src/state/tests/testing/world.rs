@@ -297,6 +297,14 @@ pub(crate) fn create_volume(name: &str, size: u64) -> Body {
     Body::CreateVolume(proto::CreateVolume { name: name.into(), size_bytes: size, ..Default::default() })
 }
 
+/// Returns the commands that create the project `shop` with these volumes.
+pub(crate) fn create_project(limits: pflex_proto::pb::ProjectChange, volumes: &[&str]) -> Vec<Body> {
+    let (project, kind) = ("shop".to_owned(), pflex_proto::pb::EntityKind::Volume.into());
+    let create = Body::SetProject(proto::SetProject { name: project.clone(), is_new: true, change: Some(limits) });
+    let assign = |name: &&str| proto::AssignProject { project: project.clone(), kind, name: (*name).into() };
+    [create].into_iter().chain(volumes.iter().map(assign).map(Body::AssignProject)).collect()
+}
+
 pub(crate) fn create_sdc(name: &str) -> Body {
     Body::CreateSdc(proto::CreateSdc { name: name.into(), if_not_exists: false })
 }

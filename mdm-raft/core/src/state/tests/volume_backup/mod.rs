@@ -76,6 +76,7 @@ fn manifest(job: &BackupJob) -> Option<proto::BackupManifest> {
         wrapped_key: vec![3; 92],
         per_io_tokens: true,
         settings: None,
+        project: job.project.clone(),
     });
     Some(proto::BackupManifest { id: job.backup.clone(), schedule: job.schedule.clone(), volumes: volumes.collect() })
 }

@@ -7,7 +7,7 @@ use crate::{
         model::TokenMode,
         tests::{
             snapshot::barrier::take_snapshots,
-            testing::world::{map, unmap},
+            testing::world::{create_project, create_volume, map, unmap},
         },
     },
 };
@@ -105,4 +105,17 @@ fn a_restore_in_place_excludes_mappings_and_changes_the_volumes_only_if_it_succe
         );
     }
     world.ok(map("v", "c1"));
+}
+
+#[test]
+fn a_restore_in_place_reserves_its_growth_in_the_quota() {
+    let mut world = cluster();
+    let limits = pflex_proto::pb::ProjectChange { quota_bytes: Some(2 * GIB), ..Default::default() };
+    create_project(limits, &["v"]).into_iter().for_each(|body| drop(world.ok(body)));
+    let mut stored = manifest(&back_up(&mut world, &["v"])).unwrap();
+    stored.volumes.iter_mut().for_each(|it| (it.wrapped_key, it.size_bytes) = (Vec::new(), 2 * GIB));
+    let restore = proto::StartRestore { manifest: Some(stored), in_place: true, ..Default::default() };
+    start(&mut world, Action::StartRestore(restore).into());
+    let create = crate::command::Command::internal(0, create_volume("more", GIB)).in_project("shop".into());
+    assert_eq!(world.command(&create).error().map(|it| it.code()), Some(ErrorCode::NoCapacity));
 }

@@ -123,8 +123,11 @@ fn query(world: &World) {
     assert_eq!(state.mapped_volume_count(SdcId(2)), BYSTANDERS);
     assert_eq!(state.snapshots_after(VolumeId(0), Some(VolumeId(1)), None).count(), 1);
     assert_eq!(state.first_snapshot_under("v").map(|it| it.name.as_str()), Some("v@a"));
-    assert_eq!(state.find_events(Revision(0), Severity::Info, Some("volume w")).last().unwrap().kind, "volume.create");
-    assert_eq!(state.find_events(Revision(0), Severity::Critical, None).count(), 0);
+    assert_eq!(
+        state.find_events((Revision(0), Revision(u64::MAX)), Severity::Info, Some("volume w")).last().unwrap().kind,
+        "volume.create"
+    );
+    assert_eq!(state.find_events((Revision(0), Revision(u64::MAX)), Severity::Critical, None).count(), 0);
     assert_eq!(state.largest_volume().map(|it| it.name.as_str()), Some("v@a"));
     assert!(state.most_mapped_volume(BYSTANDERS / 2).is_none());
 }

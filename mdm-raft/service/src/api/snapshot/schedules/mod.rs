@@ -13,6 +13,7 @@ use std::{
 
 use pflex_common::clock::wall_ms;
 use pflex_proto::{
+    auth::roles::Role,
     grpc_error_status::{self, Reason},
     pb::{self, EntityKind},
 };
@@ -29,7 +30,7 @@ use pflex_mdm_core::{
     },
 };
 
-use crate::api::{Api, convert, dry_run, error};
+use crate::api::{Api, auth::access_control::Caller, convert, dry_run, error, projects::sight};
 
 /// The most snapshots that the preview of a schedule change lists as deleted: far below gRPC's 4 MiB limit.
 const MAX_PREVIEWED: usize = 1_000;
@@ -63,7 +64,24 @@ impl Api {
         request: pb::SetScheduleRequest,
     ) -> Result<pb::Schedule, Status> {
         let (set, clocks) = (set_policy(&request)?, self.clocks());
+        sight::refuse_foreign(self, EntityKind::Schedule, &set.name).or_else(|refusal| {
+            // The state machine says that the name is in use.
+            if set.must_be_new { Ok(()) } else { Err(refusal) }
+        })?;
         let _exclusive = self.schedules().lock().await;
+        if Caller::current().role() != Some(Role::Admin)
+            && self.read(false, |state| hastens_backups(state, &set)).await?.1
+        {
+            let what = format!(
+                "schedule {}: more backups, or backups at other times, would make its retention delete the present \
+                 ones; this change needs the admin role",
+                set.name
+            );
+            return Err(self.audit_denial(
+                &Caller::current().name(String::new()),
+                grpc_error_status::status(Reason::NotAllowed, what),
+            ));
+        }
         // Leave an invalid snapshot schedule to the state machine to reject, so a retry gets the same answer.
         let prepare = |state: &State| match policy_before_and_after(state, &set) {
             Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
@@ -124,10 +142,15 @@ impl Api {
 
     /// Returns the schedules of the volumes and snapshots in the tree of `volume`, with only that tree's volumes.
     pub(in crate::api) fn schedule_rows_of_tree(&self, state: &State, volume: &Volume) -> Vec<pb::Schedule> {
-        let members = || state.snapshots().volumes_of_tree(volume.vtree);
+        let scope = Caller::sight();
+        let members = || state.snapshots().volumes_of_tree(volume.vtree).filter(|member| scope.sees(&member.project));
         let assigned = members().filter_map(|member| state.snapshots().policy(member.policy?));
         let owners = members().filter_map(|member| Some(retention::owner(state, member)?.0));
-        let policies: BTreeMap<_, _> = assigned.chain(owners).map(|policy| (policy.id, policy)).collect();
+        let policies: BTreeMap<_, _> = assigned
+            .chain(owners)
+            .filter(|policy| scope.sees(&policy.project))
+            .map(|policy| (policy.id, policy))
+            .collect();
         let row = |(id, policy)| self.schedule_row(state, policy, members().filter(move |it| it.policy == Some(id)));
         policies.into_iter().map(row).collect()
     }
@@ -149,6 +172,7 @@ impl Api {
             calendar: policy.calendar.as_ref().map(calendar),
             paused: policy.paused,
             secure: policy.secure,
+            project: policy.project.clone(),
             failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
             volumes: volumes.map(|volume| (volume.id.get(), volume.name.clone())).collect(),
         }
@@ -213,6 +237,14 @@ fn set_policy(request: &pb::SetScheduleRequest) -> Result<proto::SetPolicy, Stat
     }
     let calendar = calendar.map(|pb::Calendar { at, on, time_zone }| proto::Calendar { at, on, time_zone });
     Ok(proto::SetPolicy { name, every_minutes, keep, must_be_new, calendar, remove_calendar })
+}
+
+/// Whether the change can bring a backup forward. Only an administrator may delete backups, which a retention then
+/// would.
+fn hastens_backups(state: &State, set: &proto::SetPolicy) -> bool {
+    let Ok((Some(old), new)) = policy_before_and_after(state, set) else { return false };
+    let mut backups = state.backups().all_backup_schedules().filter(|backups| backups.policy == old.id);
+    backups.any(|backups| new.calendar != old.calendar || backups.minutes_between(&new) < backups.minutes_between(old))
 }
 
 /// Returns the snapshot schedule as it is now, and as it would be after the command `set`.

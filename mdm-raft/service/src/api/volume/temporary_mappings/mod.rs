@@ -28,7 +28,7 @@ use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
 
 use self::holders::{Holders, MappingKey};
-use crate::api::Api;
+use crate::api::{Api, projects::sight};
 
 /// Leaders of this command version and later remove the mark when an operator maps the volume.
 const SINCE_VERSION: u32 = 9;
@@ -46,7 +46,7 @@ pub(crate) struct TemporaryMappings {
 impl temporary_mappings_server::TemporaryMappings for Api {
     async fn acquire(&self, request: Request<pb::AcquireMappingRequest>) -> Reply<pb::AcquireMappingReply> {
         let pb::AcquireMappingRequest { request, holder, access } = request.into_inner();
-        let (key @ (volume, sdc), holder) = parse(holder.unwrap_or_default());
+        let (key @ (volume, sdc), holder) = parse(self, holder.unwrap_or_default())?;
         let reply = |acquired| Ok(Response::new(pb::AcquireMappingReply { acquired }));
         self.require_caught_up_leader()?;
         if self.members().require_command_version(SINCE_VERSION).await.is_err() {
@@ -82,7 +82,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
     }
 
     async fn renew(&self, request: Request<pb::MappingHolder>) -> Reply<pb::RenewMappingReply> {
-        let (key @ (volume, sdc), holder) = parse(request.into_inner());
+        let (key @ (volume, sdc), holder) = parse(self, request.into_inner())?;
         self.require_caught_up_leader()?;
         if self.read_local(|state| state.mapping(volume, sdc).is_none()) {
             return Err(grpc_error_status::status(
@@ -95,7 +95,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
     }
 
     async fn release(&self, request: Request<pb::MappingHolder>) -> Reply<pb::ReleaseMappingReply> {
-        let (key, holder) = parse(request.into_inner());
+        let (key, holder) = parse(self, request.into_inner())?;
         self.require_caught_up_leader()?;
         self.holders().release(key, holder);
         self.remove_if_abandoned(key).await?;
@@ -106,6 +106,7 @@ impl temporary_mappings_server::TemporaryMappings for Api {
         let volume = VolumeId(request.into_inner().volume_id);
         let clients = |state: &State| state.mappings_of(volume).map(|mapping| mapping.sdc).collect::<Vec<_>>();
         let (_, clients) = self.read(false, clients).await?;
+        sight::refuse_foreign(self, EntityKind::Volume, &by_id(volume.get()))?;
         let row = |sdc: SdcId| {
             let idle = self.holders().last_renewal((volume, sdc)).map(|at| at.elapsed()).unwrap_or_default();
             pb::TemporaryMapping { sdc_id: sdc.get(), idle_ms: idle.as_millis() as u64 }
@@ -220,8 +221,13 @@ impl Api {
     }
 }
 
-fn parse(pb::MappingHolder { volume_id, sdc_id, holder }: pb::MappingHolder) -> (MappingKey, u64) {
-    ((VolumeId(volume_id), SdcId(sdc_id)), holder)
+fn parse(
+    api: &Api,
+    pb::MappingHolder { volume_id, sdc_id, holder }: pb::MappingHolder,
+) -> Result<(MappingKey, u64), Status> {
+    sight::refuse_foreign(api, EntityKind::Volume, &by_id(volume_id))?;
+    sight::refuse_foreign(api, EntityKind::Sdc, &by_id(sdc_id))?;
+    Ok(((VolumeId(volume_id), SdcId(sdc_id)), holder))
 }
 
 fn mark(state: &State, (volume, sdc): MappingKey) -> Option<u64> {

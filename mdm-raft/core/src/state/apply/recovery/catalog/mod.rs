@@ -58,6 +58,12 @@ impl Adoption<'_> {
     fn predates(&self, id: u32) -> bool {
         id / State::RESTORE_SKIP_SHORT <= self.restores
     }
+
+    /// Returns an object's project. The `known` one stays if the catalog is from a server that drops projects, and
+    /// after the recovery, when an administrator may have assigned the object again.
+    fn project(&self, listed: &str, known: Option<&String>) -> String {
+        known.filter(|_| !self.recovering || self.catalog.projects.is_none()).map_or(listed, String::as_str).to_owned()
+    }
 }
 
 impl feature::Recovery {
@@ -207,6 +213,9 @@ impl feature::Recovery {
         let pools = self.pools.keys().chain(catalog.pools.iter().map(|pool| PoolId(pool.id))).filter(is_open).collect();
         let adoption = Adoption { catalog, recovering, pools, restores: restores_before(catalog)? };
         self.raise_counters(adoption.restores);
+        if let Some(list) = catalog.projects.as_ref().filter(|_| recovering) {
+            self.projects_mut().adopt(&list.projects);
+        }
         self.adopt_topology(context, &adoption)?;
         catalog.sdcs.iter().try_for_each(|sdc| self.nvme_mut().adopt_host(sdc, recovering))?;
         let too_late = self.adopt_volumes(context, &adoption)?;

@@ -325,7 +325,8 @@ impl feature::Recovery {
             let name = claim_name(&mut taken, checked_name(&sdc.name)?, id.get());
             let known = self.sdcs.get(id).cloned();
             let former_name = known.as_ref().map(|row| row.former_name.clone().unwrap_or_else(|| row.name.clone()));
-            let mut row = Sdc { id, name, approved: sdc.approved, former_name, ..known.unwrap_or_default() };
+            let project = adoption.project(&sdc.project, known.as_ref().map(|row| &row.project));
+            let mut row = Sdc { id, name, approved: sdc.approved, former_name, project, ..known.unwrap_or_default() };
             // A repeated count would repeat the ids of writes, which the servers would take for retries (S7).
             if let Some((host, role)) = row.nvme_host.as_mut().zip(sdc.nvme) {
                 host.claims = host.claims.max(role.claims.saturating_add(margin));

@@ -114,9 +114,10 @@ impl feature::Recovery {
                 |it: &Protection| volume.protected.is_some_and(|new| new.until_wall_ms == it.until_wall_ms);
             let unchanged = before.and_then(|before| before.protected).filter(is_unchanged);
             let protected = unchanged.or(volume.protected.map(|it| rebase_protection(context, it)));
+            let project = adoption.project(&volume.project, before.map(|before| &before.project));
             let name = claim_name(&mut taken, &volume.name, id.get());
             self.update::<Pool>(volume.pool, |pool| pool.used = true);
-            self.put(Volume { name, epoch, policy, protected, ..volume });
+            self.put(Volume { name, epoch, policy, protected, project, ..volume });
             for mapping in mappings.iter().filter(|_| remapped.contains(&id)) {
                 let writes = mapping.access() == pb::Access::ReadWrite && !self.is_limited_to_reading(id);
                 let access = if writes { Access::ReadWrite } else { Access::ReadOnly };

@@ -1,0 +1,69 @@
+//! Reduces the replies about the whole cluster to what a project's credential may see. Its quota is its capacity.
+
+use pflex_mdm_core::state::{Scope, State};
+use pflex_proto::pb::{self, ComponentKind, EntityKind};
+use tonic::Status;
+
+use crate::api::{Api, auth::access_control::Caller, error};
+
+/// Refuses another project's object as if it did not exist. For handlers that act, or ask others, before they propose.
+pub(in crate::api) fn refuse_foreign(api: &Api, kind: EntityKind, name: &str) -> Result<(), Status> {
+    let scope = Caller::sight();
+    let is_foreign = |state: &State| state.entity(kind, name).is_some_and(|entity| !scope.sees_entity(state, entity));
+    if scope.is_project() && api.read_local(is_foreign) { Err(error::not_found(kind.label(), name)) } else { Ok(()) }
+}
+
+/// Shows a project the smaller of what the pool and the quota allow. A volume counts as used in full.
+pub(in crate::api) fn pool(state: &State, scope: &Scope, row: pb::PoolRow) -> pb::PoolRow {
+    let Some((quota, provisioned)) = quota_and_use(state, scope) else { return row };
+    let (left, capacity_bytes) = (quota.saturating_sub(provisioned), row.capacity_bytes.min(quota));
+    let used_bytes = provisioned.min(capacity_bytes);
+    pb::PoolRow {
+        capacity_bytes,
+        provisioned_bytes: provisioned,
+        provision_limit_bytes: provisioned + left.min(row.provision_limit_bytes.saturating_sub(row.provisioned_bytes)),
+        used_bytes,
+        allocated_bytes: row.allocated_bytes.map(|_| used_bytes),
+        writable_bytes: row.writable_bytes.map(|writable| writable.min(left)),
+        ..row
+    }
+}
+
+/// Keeps the health and the MDMs. Findings about the objects of others keep only their code.
+pub(in crate::api) fn status(state: &State, scope: &Scope, mut status: pb::ClusterStatus) -> pb::ClusterStatus {
+    if !scope.is_project() {
+        return status;
+    }
+    let is_own = |kind: EntityKind, name: &str| scope.entity(state, kind, name).is_some();
+    status.components.retain(|it| {
+        it.kind() == ComponentKind::Mdm || (it.kind() == ComponentKind::Sdc && is_own(EntityKind::Sdc, &it.name))
+    });
+    for reason in std::mem::take(&mut status.reasons) {
+        let kinds = [EntityKind::Volume, EntityKind::Sdc, EntityKind::Schedule];
+        let (noun, name) = reason.object.split_once(' ').unwrap_or_default();
+        let is_shown = kinds.into_iter().any(|kind| kind.label() == noun && is_own(kind, name));
+        let reason = if is_shown { reason } else { without_details(reason) };
+        if !status.reasons.contains(&reason) {
+            status.reasons.push(reason);
+        }
+    }
+    (status.keys, status.fault_sets, status.awaited_sds) = (Vec::new(), Vec::new(), Vec::new());
+    (status.rebuilds_running, status.rebuilds_waiting) = (0, 0);
+    if let Some((quota, provisioned)) = quota_and_use(state, scope) {
+        status.capacity_bytes = status.capacity_bytes.min(quota);
+        (status.provisioned_bytes, status.used_bytes) = (provisioned, provisioned.min(status.capacity_bytes));
+        status.writable_bytes = status.writable_bytes.map(|writable| writable.min(quota.saturating_sub(provisioned)));
+    }
+    status
+}
+
+fn without_details(reason: pb::Reason) -> pb::Reason {
+    let cause = format!("it has the finding {} (see docs/reference/health-codes.md)", reason.code);
+    let remedy = "its administrators see the details".to_owned();
+    pb::Reason { object: "cluster".to_owned(), why: format!("{cause}; {remedy}"), cause, remedy, since_ms: 0, ..reason }
+}
+
+fn quota_and_use(state: &State, scope: &Scope) -> Option<(u64, u64)> {
+    let quota = state.projects().by_name(&scope.0)?.quota_bytes;
+    Some((if quota == 0 { u64::MAX } else { quota }, state.projects().usage(&scope.0).bytes))
+}
