@@ -21,8 +21,9 @@ const MAX_EVENTS_PER_REPLY: usize = 4_096;
 const DEFAULT_EVENTS: usize = 256;
 
 const EXPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// Keeps a burst of events from overflowing the exporter's queue.
-const EXPORT_BATCH: usize = 256;
+/// A backlog goes out in small batches, which neither hold the state's lock for long nor overflow the exporter's queue.
+const EXPORT_BATCH: usize = 16;
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(15);
 /// A new leader repeats the events of this time before it took over, which its predecessor may not have sent.
 const EXPORT_OVERLAP_MS: u64 = 30_000;
 
@@ -71,11 +72,13 @@ pub(in crate::api) async fn export(api: Api) {
             let next = |state: &State| {
                 state.events_after(sent).take(EXPORT_BATCH).map(|it| event_message(it, "")).collect::<Vec<_>>()
             };
-            for pb::Event { revision, at_ms, severity, kind, object, what, who, project, .. } in api.read_local(next) {
+            let batch = api.read_local(next);
+            let pause = if batch.len() == EXPORT_BATCH { BACKLOG_INTERVAL } else { EXPORT_INTERVAL };
+            for pb::Event { revision, at_ms, severity, kind, object, what, who, project, .. } in batch {
                 tracing::info!(target: AUDIT_TARGET, revision, at_ms, severity, kind, object, who, project, "{object}: {what}");
                 sent = Revision(revision);
             }
-            tokio::time::sleep(EXPORT_INTERVAL).await;
+            tokio::time::sleep(pause).await;
         }
     };
     api.while_leader(lead, || ()).await;
