@@ -189,6 +189,7 @@ fn check_created_objects(api: &Api) -> String {
     assert_eq!(api.post("volumes/delete", json!({"volume": "create", "again": "create"})).0, 200);
     create("volumes/undelete", json!({"snapshot": "create@g"}), "create");
     create("schedules/create", json!({"schedule": "daily", "every": "1d", "keep": "7"}), "daily");
+    create("projects/create", json!({"name": "shop", "quota": "1TiB"}), "shop");
     create("users/create", json!({"name": "ann", "password": PASSWORD, "role": "monitor"}), "ann");
     assert_eq!(api.get("snapshots?volume=db").1[0]["volume"], "db");
     assert_eq!(api.get("snapshots?volume=demo").1, json!([]));

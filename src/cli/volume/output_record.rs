@@ -92,6 +92,7 @@ mod tests {
             "mappings",
             "name",
             "pool",
+            "project",
             "size_bytes",
             "token_mode",
             "vtree_id",
