@@ -132,9 +132,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 .await
         }
         Verb::Show { name, view } => {
-            let find =
-                async || expect_one(rows(&session, list_named(view.freshness(), &name)).await?, "project", &name);
-            view.show(env, async || Ok(Document::One(record(find().await?)))).await
+            view.show(env, async || Ok(Document::One(record(find(&session, view.freshness(), &name).await?)))).await
         }
         Verb::Set { name, limits } => {
             let change = ProjectChange::from(limits);
@@ -184,6 +182,10 @@ async fn assign(session: &Session, project: &str, Objects { kind, names }: Objec
         eprintln!("{object} belongs to {owner}");
     }
     Ok(())
+}
+
+pub(crate) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<ProjectRow, Failure> {
+    expect_one(rows(session, list_named(fresh, name)).await?, "project", name)
 }
 
 async fn rows(session: &Session, request: ListRequest) -> Result<Vec<ProjectRow>, Failure> {

@@ -40,6 +40,9 @@ fn every_way_to_provision_stops_at_the_quota_and_writes_go_on() {
     expect_block(&mut disk, 0, 7);
     assert_eq!(shop.json("project show shop")["provisioned_bytes"], 12 << 20);
     cluster.expect(4, "project delete shop --yes");
+    assert_eq!(cluster.expect(0, "volume list --project shop -o name"), "shop-db\nshop-idle\nbig\n");
+    assert_eq!(cluster.expect(0, "volume list --project= -o name"), "demo\n");
+    shop.refused("volume list --project bank", 3, "no project with this name");
 }
 
 #[test]

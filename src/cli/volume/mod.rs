@@ -105,6 +105,9 @@ pub(super) enum Verb {
     /// List the volumes, without their snapshots.
     #[command(after_help = "Examples:\n  pflex volume list -o json\n  pflex volume list -l owner=billing,tier!=gold")]
     List {
+        /// Only this project's volumes; '' for those without a project.
+        #[arg(long, add = NameKind::Projects.candidates())]
+        project: Option<String>,
         #[command(flatten)]
         view: ListArgs,
     },
@@ -313,12 +316,16 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Manifest(args) => manifest::print(env, &session, &args).await,
         Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
         Verb::Moves(watch) => watch.repeat(async || move_and_flatten::list(env, &session).await).await,
-        Verb::List { view } => {
+        Verb::List { project, view } => {
+            if let Some(name) = project.as_deref().filter(|name| !name.is_empty()) {
+                crate::cli::project::find(&session, view.freshness(), name).await?;
+            }
             view.show(env, &session, (EntityKind::Volume, "volumes"), async || {
                 let fresh = view.freshness();
                 let names = Lookup::load(&session, fresh).await?;
                 let mut reply = mdm_read!(session, "list volumes", fresh, Admin.list_volumes(list_all(fresh)))?;
                 reply.volumes.retain(|volume| volume.snapshot_of == 0);
+                reply.volumes.retain(|volume| project.as_ref().is_none_or(|name| *name == volume.project));
                 let without_data = reply.volumes.iter().filter(|volume| volume.without_data);
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
                 let has_standby = reply.volumes.iter().any(protection_columns::is_standby);
