@@ -13,9 +13,9 @@ import schemathesis
 from schemathesis.specs.openapi.checks import content_type_conformance, response_schema_conformance
 
 ADMIN_ONLY = re.compile(
-    r"(users|keys|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
+    r"(users|keys|projects|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
     r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
-    r"|devices/discard|nodes/set-witness"
+    r"|devices/discard|nodes/set-witness|servers/confirm-off"
 )
 # These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
 NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
@@ -90,6 +90,7 @@ def create(console: Console) -> None:
     post("volumes/map", volume="v", client="sdc1", access="read-write")
     post("schedules/create", schedule="h0", every="1h", keep="3")
     post("schedules/rename", schedule="h0", name="h")
+    post("projects/create", name="shop", quota="1TiB")
     post("users/create", name="u", password="a long test password", role="monitor")
     post("keys/create", name="k", role="monitor", days=1)
     post("nodes/set-fault-set", node="sds1")
@@ -186,6 +187,9 @@ def change(console: Console) -> None:
     for verb in ["disapprove", "approve"]:
         post(f"clients/{verb}", client="c")
     post("users/set-password", name="u", password="another long test password")
+    post("volumes/limit-all", volume="v", iops=500)
+    post("projects/set", project="shop", max_snapshots=10)
+    post("projects/assign", kind="sdc", name="c", project="shop")
     post("users/set-role", name="u", role="operator")
     for verb in ["disable", "enable"]:
         post(f"users/{verb}", name="u")
@@ -211,6 +215,7 @@ def delete(console: Console) -> None:
     post("backup-targets/remove", target="t", again="t")
     post("schedules/delete", schedule="h", again="h")
     post("clients/remove", client="c", again="c")
+    post("projects/delete", project="shop", again="shop")
     post("servers/remove", server="s", again="s")
     post("pools/delete", pool="p", again="p")
     post("fault-sets/delete", fault_set="f", again="f")
