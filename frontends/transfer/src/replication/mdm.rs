@@ -31,6 +31,8 @@ pub(super) struct OpenTransfer {
     pub(super) uuid: Vec<u8>,
     pub(super) point_id: u64,
     pub(super) first_volume_id: u64,
+    /// By how much the MDMs may have dated the point too late.
+    pub(super) late_ms: u64,
 }
 
 impl Mdm {
@@ -81,13 +83,13 @@ impl Mdm {
         .map(drop)
     }
 
-    pub(super) async fn begin_receive(&self, begin: &Begin) -> Result<ReplicationSide, MdmError> {
+    pub(super) async fn begin_receive(&self, begin: &Begin, age_ms: u64) -> Result<ReplicationSide, MdmError> {
         let request = pb::BeginReceiveRequest {
             replication: Some(self.replication(&begin.uuid)),
             name: begin.name.clone(),
             rpo_ms: begin.rpo_ms,
             bandwidth_limit: begin.bandwidth_limit,
-            point: Some(begin.point.clone()),
+            point: Some(pb::RecoveryPoint { age_ms, ..begin.point.clone() }),
             base_point_id: begin.base_point_id,
             incremental_members: begin.incremental_members.clone(),
         };
@@ -117,6 +119,7 @@ impl Mdm {
             bytes: received.bytes,
             duration_ms: received.duration_ms,
             first_volume_id: transfer.first_volume_id,
+            late_ms: transfer.late_ms,
         };
         mdm_read!(self.admin(), ReplicationWorkers.commit_receive(request)).map(drop)
     }

@@ -13,7 +13,7 @@ mod standby;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::pb::{PeerAssignment, ReplicationSide, WorkerAssignments};
@@ -109,6 +109,11 @@ fn can_continue(old: &PeerAssignment, new: &PeerAssignment) -> bool {
     (old.id, &old.pairing_id, &old.certificate_der, &old.listen)
         == (new.id, &new.pairing_id, &new.certificate_der, &new.listen)
         && (old.peer_fingerprint.is_empty() || old.peer_fingerprint == new.peer_fingerprint)
+}
+
+/// Adds time to the age of a recovery point. Rounds up, because the data must not be older than its reported time.
+fn aged(age_ms: u64, elapsed: Duration) -> u64 {
+    age_ms.saturating_add(elapsed.as_nanos().div_ceil(1_000_000) as u64)
 }
 
 /// Starts a task that stops when its handle is dropped.

@@ -18,8 +18,8 @@ use crate::{
     state::limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
 };
 pub use id_references::PROPERTIES_VERSION;
-use proto::nvme_command::Action as Nvme;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
+use proto::{nvme_command::Action as Nvme, replication_command::Action as Replication, worker_step::Step};
 
 /// The newest version of the Raft command set that this MDM binary can apply.
 pub const COMMAND_VERSION: u32 = 11;
@@ -59,6 +59,8 @@ pub const NODES_VERSION: u32 = 11;
 const GRACE_VERSION: u32 = 11;
 /// The Raft command version that introduced projects, and limits that stay with a volume.
 pub const PROJECTS_VERSION: u32 = 11;
+/// The Raft command version from which the commit of a received recovery point corrects the point's time.
+pub const POINT_TIME_VERSION: u32 = 11;
 
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
@@ -85,6 +87,9 @@ impl Body {
             Self::Backup(backup) if backup.manifest_volumes().iter().any(|it| !it.project.is_empty()) => {
                 PROJECTS_VERSION
             }
+            Self::Replication(proto::ReplicationCommand {
+                action: Some(Replication::Step(proto::WorkerStep { step: Some(Step::CommitReceive(commit)), .. })),
+            }) if commit.late_ms != 0 => POINT_TIME_VERSION,
             Self::UpdateGrace(_) | Self::ConfirmOff(_) => GRACE_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("grace.")) => {
                 GRACE_VERSION

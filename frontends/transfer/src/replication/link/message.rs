@@ -15,7 +15,7 @@
 //! Messages only gain fields. `Hello` and `Refusal` keep their numbers in every version, so that any two releases can
 //! explain why they are incompatible.
 
-use std::{fmt, ops::RangeInclusive};
+use std::{fmt, ops::RangeInclusive, time::Duration};
 
 use bytes::Bytes;
 use pflex_proto::pb;
@@ -207,7 +207,7 @@ pub(crate) struct Divergence {
     pub(crate) changed_bytes: Option<u64>,
 }
 
-/// Starts or resumes the transfer of a point. The fields are those of `BeginReceiveRequest`.
+/// Starts or resumes the transfer of a point. The first seven fields are those of `BeginReceiveRequest`.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Begin {
     #[prost(bytes = "vec", tag = "1")]
@@ -224,6 +224,16 @@ pub(crate) struct Begin {
     pub(crate) base_point_id: u64,
     #[prost(fixed64, repeated, tag = "7")]
     pub(crate) incremental_members: Vec<u64>,
+    /// The time from the receipt of `Side` to this message. Release 0.5.0 does not send it.
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) held_ms: Option<u64>,
+}
+
+impl Begin {
+    /// Returns the longest time that this message can have travelled: the round trip without the sender's part.
+    pub(in crate::replication) fn max_delay(&self, since_side: Duration) -> Duration {
+        self.held_ms.map_or(Duration::ZERO, |held_ms| since_side.saturating_sub(Duration::from_millis(held_ms)))
+    }
 }
 
 /// A place in a transfer, which sends the volumes in the order of the point, each in ascending order.

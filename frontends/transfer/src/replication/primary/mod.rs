@@ -21,6 +21,7 @@ use self::{
     source::Source,
 };
 use super::{
+    aged,
     error::Error,
     link::{
         connection::Connection,
@@ -161,6 +162,7 @@ impl Driver {
         let show = Show::message(self.uuid.clone(), self.settings.borrow().paused);
         let reply = within(REQUEST_TIMEOUT, connection.call(show)).await?;
         let Message::Side(remote) = reply else { return Err(reply.unexpected("Side")) };
+        let answered_at = Instant::now();
         let local = self.read_local().await?;
         let step = next_step(&local, &remote);
         if step != Step::MeasureDivergence {
@@ -182,8 +184,8 @@ impl Driver {
             Step::Confirm(id) => {
                 self.peer.mdm.confirm_point(&self.uuid, id, Transferred::default()).await.map(|()| true)?
             }
-            Step::Send(id) => self.send(&mut connection, local, &remote, Some(id)).await?,
-            Step::TakePointAndSend => self.send(&mut connection, local, &remote, None).await?,
+            Step::Send(id) => self.send(&mut connection, local, &remote, answered_at, Some(id)).await?,
+            Step::TakePointAndSend => self.send(&mut connection, local, &remote, answered_at, None).await?,
             Step::HandOver(point_id) => {
                 let request = Message::Handover(Handover { uuid: self.uuid.clone(), point_id });
                 match within(REQUEST_TIMEOUT, connection.call(request)).await? {
@@ -214,9 +216,10 @@ impl Driver {
         connection: &mut Connection,
         mut local: ReplicationSide,
         remote: &PeerSide,
+        answered_at: Instant,
         point_id: Option<u64>,
     ) -> Result<bool, Error> {
-        let mut read_at = Instant::now();
+        let mut read_at = answered_at;
         let (slots, is_incremental) = (&self.peer.slots, common_point(&local, remote).is_some());
         let _slot = if is_incremental { &slots.incremental } else { &slots.initial }.acquire().await;
         let point = match local.points.iter().find(|point| Some(point.id) == point_id) {
@@ -235,6 +238,7 @@ impl Driver {
             local: &local,
             read_at,
             peer: remote,
+            answered_at,
             point: &point,
             expected: self.last_duration,
         };
@@ -257,8 +261,11 @@ impl Driver {
         let (id, started) = (rand::rng().random_range(1..=u64::MAX), Instant::now());
         let mut is_slow = false;
         while started.elapsed() < POINT_TIMEOUT {
+            let asked = Instant::now();
             let local = self.peer.mdm.take_point(&self.uuid, id, remote.point_ids()).await?;
-            if let Some(point) = local.points.iter().find(|point| point.id == id).cloned() {
+            if let Some(mut point) = local.points.iter().find(|point| point.id == id).cloned() {
+                // The reply may have been delayed, but the point is not older than the first request.
+                point.age_ms = aged(point.age_ms, asked.elapsed()).min(aged(0, started.elapsed()));
                 if is_slow {
                     self.status.clear_problem();
                 }

@@ -22,6 +22,7 @@ use crate::{
     context::Context,
     pacing::Pacer,
     replication::{
+        aged,
         error::{Error, printable},
         join,
         link::{
@@ -48,9 +49,11 @@ pub(in crate::replication) struct Transfer<'a> {
     pub(in crate::replication) context: &'a Context,
     pub(in crate::replication) status: &'a Status,
     pub(in crate::replication) local: &'a ReplicationSide,
-    /// The time to which the ages in `local` refer.
+    /// The earliest time to which the ages in `local` and `point` can refer.
     pub(in crate::replication) read_at: Instant,
     pub(in crate::replication) peer: &'a PeerSide,
+    /// When `peer` was received.
+    pub(in crate::replication) answered_at: Instant,
     pub(in crate::replication) point: &'a RecoveryPoint,
     /// How long the previous transfer took. It counts as lag, so that a busy replication does not start by yielding.
     pub(in crate::replication) expected: Duration,
@@ -106,7 +109,8 @@ impl Transfer<'_> {
         let incremental_members: Vec<_> = members.map(|(volume, _)| volume.member).collect();
         let base = common_point(self.local, self.peer).filter(|_| !incremental_members.is_empty());
         let mut point = self.point.clone();
-        point.age_ms += self.read_at.elapsed().as_millis() as u64;
+        let held_ms = Some(self.answered_at.elapsed().as_millis() as u64);
+        point.age_ms = aged(point.age_ms, self.read_at.elapsed());
         point.volumes.iter_mut().for_each(|volume| (volume.volume_id, volume.tree_id) = (0, 0));
         Begin {
             uuid: self.local.uuid.clone(),
@@ -116,6 +120,7 @@ impl Transfer<'_> {
             point,
             base_point_id: base.map_or(0, |base| base.id),
             incremental_members,
+            held_ms,
         }
     }
 

@@ -7,11 +7,12 @@ mod takeover;
 use std::time::Duration;
 
 use pflex_proto::pb::ReplicationRole;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use self::receiver::Receiver;
 pub(super) use self::takeover::Receivers;
 use super::{
+    aged,
     error::Error,
     link::{
         connection::Connection,
@@ -27,7 +28,7 @@ const LINGER: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it fails or a request is refused.
 pub(super) async fn serve(peer: &Peer, fingerprint: &[u8], connection: Connection) -> Result<(), Error> {
-    let mut session = Session { peer, fingerprint, connection, shown: None, status: None };
+    let mut session = Session { peer, fingerprint, connection, shown: None, shown_at: Instant::now(), status: None };
     let error = loop {
         let request = session.connection.inbox.receive().await;
         match async { session.answer(request?).await }.await {
@@ -63,6 +64,8 @@ struct Session<'a> {
     connection: Connection,
     /// The UUID and id of the standby that the peer last asked for, on which a refused `Begin` is reported.
     shown: Option<(Vec<u8>, u64)>,
+    /// When the last `Show` was answered.
+    shown_at: Instant,
     /// Present during a transfer, after it has failed, and while the primary is paused.
     status: Option<Status>,
 }
@@ -72,15 +75,19 @@ impl Session<'_> {
         let mdm = &self.peer.mdm;
         match request {
             Message::Hello(hello) => self.peer.answer_hello(self.fingerprint, hello).await,
-            Message::Show(Show { uuid, is_paused }) => match mdm.show(&uuid).await {
-                Ok(side) => {
-                    self.shown = (side.role() == ReplicationRole::Standby).then_some((uuid, side.id));
-                    self.report_pause(is_paused);
-                    Ok(Message::Side(PeerSide::of(&side)))
+            Message::Show(Show { uuid, is_paused }) => {
+                let side = mdm.show(&uuid).await;
+                self.shown_at = Instant::now();
+                match side {
+                    Ok(side) => {
+                        self.shown = (side.role() == ReplicationRole::Standby).then_some((uuid, side.id));
+                        self.report_pause(is_paused);
+                        Ok(Message::Side(PeerSide::of(&side)))
+                    }
+                    Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(Message::Side(PeerSide::default())),
+                    Err(error) => Err(error.into()),
                 }
-                Err(error) if error.code() == Some(tonic::Code::NotFound) => Ok(Message::Side(PeerSide::default())),
-                Err(error) => Err(error.into()),
-            },
+            }
             Message::SplitBrain(uuid) => {
                 // The request repeats each second, and recording is a Raft command.
                 if !mdm.show(&uuid).await?.split_brain {
@@ -116,13 +123,15 @@ impl Session<'_> {
     }
 
     async fn receive(&mut self, begin: &Begin) -> Result<(), Error> {
+        let (arrived, delay) = (Instant::now(), begin.max_delay(self.shown_at.elapsed()));
+        let max_age_ms = || aged(begin.point.age_ms, delay + arrived.elapsed());
         let register = |id| self.peer.context.status.register(Subject::Replication(id));
         let turn = self.peer.receivers.take_over(&begin.uuid).await?;
         self.report_pause(false);
         self.status = self.shown.take().filter(|(uuid, _)| *uuid == begin.uuid).map(|(_, id)| register(id));
-        let side = self.peer.mdm.begin_receive(begin).await?;
+        let side = self.peer.mdm.begin_receive(begin, max_age_ms()).await?;
         let status = self.status.get_or_insert_with(|| register(side.id));
-        let mut receiver = Receiver::open(self.peer, status, begin, side).await?;
+        let mut receiver = Receiver::open(self.peer, status, begin, side, max_age_ms()).await?;
         let outcome = tokio::select! {
             outcome = receiver.run(&mut self.connection) => outcome,
             () = turn.superseded() => Err(Error::Link("a newer connection continues the transfer".to_owned())),

@@ -66,12 +66,13 @@ pub(super) struct Receiver<'a> {
 }
 
 impl<'a> Receiver<'a> {
-    /// Opens the staging volumes that the MDM has prepared for `begin`.
+    /// Opens the staging volumes that the MDM has prepared for `begin`, whose point is at most `max_age_ms` old.
     pub(super) async fn open(
         peer: &'a Peer,
         status: &'a Status,
         begin: &Begin,
         side: ReplicationSide,
+        max_age_ms: u64,
     ) -> Result<Self, Error> {
         let incoming = side.incoming.unwrap_or_default();
         let point = incoming.point.unwrap_or_default();
@@ -85,13 +86,13 @@ impl<'a> Receiver<'a> {
         let first_volume_id = ids.first().map_or(0, |id| id.0);
         let opens = stream::iter(ids).map(|id| peer.context.volumes.open(id)).buffered(CONCURRENT_VOLUMES);
         let volumes: Vec<_> = opens.try_collect().await.map_err(Error::Write)?;
-        let pacer = Pacer::new(0);
+        let (pacer, late_ms) = (Pacer::new(0), max_age_ms.saturating_sub(point.age_ms));
         let position = incoming.position.unwrap_or_default();
         let start = Position { volume_index: position.volume_index, offset: position.offset };
         Ok(Self {
             peer,
             status,
-            transfer: OpenTransfer { uuid: begin.uuid.clone(), point_id: point.id, first_volume_id },
+            transfer: OpenTransfer { uuid: begin.uuid.clone(), point_id: point.id, first_volume_id, late_ms },
             volumes: volumes.into_iter().map(|volume| volume.paced(&pacer)).collect(),
             pacer,
             coverage: Coverage::new(point.volumes.iter().map(|volume| volume.size_bytes).collect(), start),

@@ -46,6 +46,7 @@ async fn send(standby: &Standby, connection: &mut Connection, memory: &MemoryVol
         local: &local,
         read_at: Instant::now(),
         peer: &peer,
+        answered_at: Instant::now(),
         point,
         expected: Default::default(),
     };

@@ -2,7 +2,10 @@
 
 use pflex_common::{certificate::ProcessRole, clock::wall_ms, display::size::format_size};
 use pflex_mdm_core::{
-    command::proto::{self, replication_command::Action, worker_step::Step},
+    command::{
+        POINT_TIME_VERSION,
+        proto::{self, replication_command::Action, worker_step::Step},
+    },
     state::{State, limits::MAX_WRAPPED_KEY_BYTES, model::Peer},
 };
 use pflex_proto::{
@@ -146,10 +149,12 @@ impl ReplicationWorkers for Api {
     }
 
     async fn commit_receive(&self, request: Request<pb::CommitReceiveRequest>) -> Reply<pb::ReplicationSide> {
-        let pb::CommitReceiveRequest { replication, point_id, bytes, duration_ms, first_volume_id } =
+        let pb::CommitReceiveRequest { replication, point_id, bytes, duration_ms, first_volume_id, late_ms } =
             request.into_inner();
-        let commit =
-            proto::CommitReceive { first_volume_id, totals: Some(proto::TransferTotals { bytes, duration_ms }) };
+        // A correction of milliseconds is no reason to rule out a downgrade.
+        let can_correct = self.read_local(|state| state.position().command_version_used >= POINT_TIME_VERSION);
+        let totals = Some(proto::TransferTotals { bytes, duration_ms });
+        let commit = proto::CommitReceive { first_volume_id, totals, late_ms: if can_correct { late_ms } else { 0 } };
         self.step(replication, point_id, Step::CommitReceive(commit)).await
     }
 

@@ -236,7 +236,8 @@ impl feature::Replications {
         if replication.is_standby && replication.confirmed.is_some_and(|point| point.id == point_id) {
             return Ok(());
         }
-        let (point, incoming) = take_incoming(&mut replication, point_id, commit.first_volume_id)?;
+        let (mut point, incoming) = take_incoming(&mut replication, point_id, commit.first_volume_id)?;
+        point.taken_at_ms = point.taken_at_ms.saturating_sub(commit.late_ms);
         let staging =
             incoming.volumes.iter().map(|it| Some((it, self.volumes.get(VolumeId(it.staging_volume_id))?.clone())));
         let staging: Vec<_> =

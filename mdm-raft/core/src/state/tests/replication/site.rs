@@ -168,7 +168,11 @@ impl Site {
 
     pub(super) fn commit_command(&self, point: u64) -> Body {
         let first_volume_id = self.row().incoming.unwrap().volumes[0].staging_volume_id;
-        self.step(&self.row().uuid, point, Step::CommitReceive(proto::CommitReceive { first_volume_id, totals: None }))
+        self.step(
+            &self.row().uuid,
+            point,
+            Step::CommitReceive(proto::CommitReceive { first_volume_id, ..Default::default() }),
+        )
     }
 
     /// Takes the point `id`, and has the peer commit it. The primary does not learn of that yet.
