@@ -102,8 +102,8 @@ pub(crate) fn ca_dir(
     file.contexts.get(&name)?.tls.clone()
 }
 
-/// Returns a hint naming the current context and its alternatives, if the context file selected the cluster and has
-/// other clusters too.
+/// Returns advice for an unreachable cluster that the context file selected: how to start the local one, and which other
+/// clusters the file has.
 pub(crate) fn current_context_hint(
     flags: &ClusterFlags,
     variable: impl Fn(&str) -> Option<String>,
@@ -116,8 +116,10 @@ pub(crate) fn current_context_hint(
     let file = load().ok()?;
     let current = file.current.as_deref()?;
     let others = file.names(|name, mdm| name != current && Some(mdm) != file.mdm(current));
-    (!others.is_empty())
-        .then(|| format!("the current context is {current}; others for --context: {}", others.join(", ")))
+    let others = (!others.is_empty())
+        .then(|| format!("the current context is {current}; others for --context: {}", others.join(", ")));
+    let start = (current == LOCAL).then(|| "`pflex up` starts the local cluster again".to_owned());
+    start.into_iter().chain(others).reduce(|start, others| format!("{start}; {others}"))
 }
 
 /// Parses MDM addresses, `HOST:PORT,HOST:PORT,...`; `source` says in errors where the list came from.
@@ -377,17 +379,23 @@ mod tests {
     }
 
     #[test]
-    fn the_context_hint_appears_only_if_there_are_alternatives() {
+    fn the_context_hint_names_pflex_up_and_the_alternatives() {
         let hint = |file: ContextFile, variables: &[(&str, &str)]| {
             let variable =
                 |name: &str| variables.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned());
             current_context_hint(&ClusterFlags::default(), variable, || Ok(file))
         };
-        assert_eq!(hint(file(), &[]).unwrap(), "the current context is local; others for --context: prod");
+        let start = "`pflex up` starts the local cluster again";
+        assert_eq!(
+            hint(file(), &[]),
+            Some(format!("{start}; the current context is local; others for --context: prod"))
+        );
         assert_eq!(hint(file(), &[("PFLEX_MDM", "e:1")]), None);
         let mut alone = file();
         // A second context with the same MDM addresses does not count as another cluster.
         alone.insert("prod", members("l:1,l:2"));
+        assert_eq!(hint(alone.clone(), &[]).as_deref(), Some(start));
+        alone.current = Some("prod".to_owned());
         assert_eq!(hint(alone, &[]), None);
     }
 

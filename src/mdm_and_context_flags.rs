@@ -105,7 +105,7 @@ impl Target {
         named.or_else(|| Some(("context file", contexts_and_cluster_selection::ca_dir(&self.flags(), variable, load)?)))
     }
 
-    /// Returns a hint that names the current context and its alternatives, if there are any.
+    /// Returns advice for an unreachable cluster that the current context has selected.
     pub(crate) fn context_hint(&self) -> Option<String> {
         contexts_and_cluster_selection::current_context_hint(&self.flags(), variable, load)
     }
