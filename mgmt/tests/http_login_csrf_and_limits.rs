@@ -56,7 +56,8 @@ async fn a_link_logs_in_once_and_not_from_another_site() {
         "a cross-site link only shows the login form"
     );
     assert_eq!(console.page(&link, "").await.status, 303);
-    assert_eq!(console.page(&link, "").await.status, 401);
+    let again = console.page(&link, "").await;
+    assert!(again.status == 401 && again.body.contains("this link was already used"), "{}", again.body);
 }
 
 #[tokio::test]

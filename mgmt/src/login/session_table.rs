@@ -51,9 +51,11 @@ pub(crate) enum Credentials {
 /// Why a login to the web console failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LoginError {
-    /// The cluster rejected the user name, password or one-time login code.
+    /// The cluster rejected the login.
     #[error("{0}")]
     Refused(String),
+    #[error("this link was already used or is no longer valid; log in with a password, or get a new link")]
+    LinkRefused,
     #[error("too many logins are in progress; try again in a moment")]
     Busy,
     #[error("{0}")]
@@ -132,7 +134,7 @@ impl Sessions {
     /// Logs in to the cluster, which checks the credentials, and returns the value of a new session cookie.
     pub(crate) async fn login(&self, mdm: &MdmClient, with: Credentials, from: IpAddr) -> Result<String, LoginError> {
         let _place = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
-        let address = from.to_string();
+        let (address, is_link) = (from.to_string(), matches!(with, Credentials::Code(_)));
         let request = match with {
             Credentials::Password { user, password } => LoginRequest { user, password, address, code: String::new() },
             Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
@@ -140,6 +142,7 @@ impl Sessions {
         let caller = Caller::unauthenticated(mdm.clone());
         let reply = mdm_read!(caller, Users.login(request)).map_err(|error| match error.code() {
             Some(Code::Unimplemented) | None => LoginError::Unreachable(explain(&error)),
+            Some(Code::Unauthenticated) if is_link => LoginError::LinkRefused,
             Some(_) => LoginError::Refused(explain(&error)),
         })?;
         let (cookie, now_ms) = (random(), formatting::now_ms());

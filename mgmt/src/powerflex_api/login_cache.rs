@@ -166,7 +166,7 @@ pub(super) fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
 /// Opens a session for a PowerFlex API user by logging in to the cluster, which checks the password.
 async fn open_session(app: &App, credentials: Credentials, from: IpAddr) -> Result<Arc<Session>> {
     let cookie = app.sessions.login(&app.mdm, credentials, from).await.map_err(|error| match error {
-        LoginError::Refused(_) => Error::unauthorized(&error.to_string()),
+        LoginError::Refused(_) | LoginError::LinkRefused => Error::unauthorized(&error.to_string()),
         LoginError::Busy | LoginError::Unreachable(_) | LoginError::Store(_) => Error::unavailable(error.to_string()),
     })?;
     app.sessions.find(&cookie, true).await.ok_or_else(session_ended)

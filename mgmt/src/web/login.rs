@@ -71,7 +71,7 @@ async fn start_session(app: &App, browser: RemoteClient, params: LoginParams) ->
         }
         Err(error) => {
             let status = match error {
-                LoginError::Refused(_) => StatusCode::UNAUTHORIZED,
+                LoginError::Refused(_) | LoginError::LinkRefused => StatusCode::UNAUTHORIZED,
                 LoginError::Busy | LoginError::Unreachable(_) | LoginError::Store(_) => StatusCode::SERVICE_UNAVAILABLE,
             };
             (status, Html(form(&LoginParams { code: String::new(), ..params }, Some(&error.to_string())).into_string()))
