@@ -46,12 +46,22 @@ pub(crate) fn refusal(request: &Parts, project: &str) -> Option<Response> {
     if is_open(route, path) {
         return None;
     }
+    if let Some(page) = request.uri.query().filter(|_| route == "/why").and_then(object_page) {
+        return Some(Redirect::to(&page).into_response());
+    }
     let why = format!("this is for the whole cluster, and you are confined to project {project}");
     Some(match route {
         "/" => Redirect::to(List::PROJECTS.path()).into_response(),
         _ if path.starts_with("/api/") => error_response(StatusCode::FORBIDDEN, &why),
         _ => error_page(StatusCode::FORBIDDEN, "Not allowed", &why),
     })
+}
+
+/// Events link to an object's explanation, which names servers. Returns that object's own page instead.
+fn object_page(query: &str) -> Option<String> {
+    let (kind, name) = query.strip_prefix("object=")?.split_once("%20")?;
+    let lists = [("volume", List::Volumes), ("sdc", List::Clients), ("pool", List::Pools)];
+    lists.into_iter().find(|(known, _)| *known == kind).map(|(_, list)| format!("{}/{name}", list.path()))
 }
 
 fn is_open(route: &str, path: &str) -> bool {
@@ -64,4 +74,24 @@ fn is_open(route: &str, path: &str) -> bool {
     }
     let list_path = route.strip_prefix("/api/v1").unwrap_or(route).trim_end_matches("/{name}");
     ROUTES.contains(&route) || LISTS.iter().any(|list| list.path() == list_path)
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::{Request, header::LOCATION};
+
+    use super::*;
+    use crate::web::page::why::explanation_url;
+
+    #[test]
+    fn a_link_to_an_explanation_leads_to_the_page_of_the_object() {
+        let follow = |object| {
+            let request = Request::get(explanation_url(object).unwrap()).extension(Route("/why".into()));
+            let response = refusal(&request.body(()).unwrap().into_parts().0, "shop").unwrap();
+            response.headers().get(LOCATION).map(|to| to.to_str().unwrap().to_owned()).ok_or(response.status())
+        };
+        assert_eq!(follow("volume db").as_deref(), Ok("/volumes/db"));
+        assert_eq!(follow("sdc app1").as_deref(), Ok("/clients/app1"));
+        assert_eq!(follow("sds sds1"), Err(StatusCode::FORBIDDEN));
+    }
 }
