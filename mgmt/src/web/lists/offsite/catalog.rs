@@ -25,6 +25,8 @@ use crate::{
 };
 
 const MAX_AGE: Duration = Duration::from_secs(60);
+/// How long a project's listing is kept without a new read, since the project may have been deleted.
+const PROJECT_KEEP: Duration = Duration::from_secs(3_600);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How long after the start of a read a page still waits for it. The page's next refresh shows a later result.
 const PAGE_WAIT: Duration = Duration::from_secs(2);
@@ -69,7 +71,7 @@ impl Catalog {
         let caller = &viewer.caller;
         let targets = mdm_read!(caller, Backups.list_targets(ListRequest::default()))?.targets;
         let jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
-        self.reads().retain(|(id, _), _| targets.iter().any(|target| target.id == *id));
+        self.forget_unused(&targets, Instant::now());
         let wait = if viewer.session.is_some() { PAGE_WAIT } else { API_WAIT };
         let listings = targets.iter().filter(|target| only.is_empty() || target.name == only).map(|target| {
             let last_job_ms = jobs.iter().filter(|job| job.target == target.name).map(|job| job.finished_at_ms).max();
@@ -114,6 +116,12 @@ impl Catalog {
             None => Some(format!("backup target {name} is still being read, so backups may be missing from this list")),
         };
         Listing { target: name.clone(), backups: current.backups(), problem }
+    }
+
+    fn forget_unused(&self, targets: &[BackupTarget], now: Instant) {
+        self.reads().retain(|(id, project), read| {
+            targets.iter().any(|target| target.id == *id) && (project.is_empty() || now < read.started + PROJECT_KEEP)
+        });
     }
 
     fn reads(&self) -> std::sync::MutexGuard<'_, HashMap<Key, Read>> {
@@ -176,6 +184,19 @@ mod tests {
 
     fn holding(count: usize) -> Listing {
         Listing { backups: Arc::new(vec![Backup::default(); count]), ..Listing::default() }
+    }
+
+    #[tokio::test]
+    async fn the_listings_of_an_idle_project_and_of_a_deleted_target_are_forgotten() {
+        let (catalog, targets) = (Catalog::default(), [BackupTarget::default()]);
+        for project in ["", "shop"] {
+            catalog.get((&targets[0], project), 1, API_WAIT, ready(holding(1))).await;
+        }
+        let kept = |targets: &[BackupTarget], after| {
+            catalog.forget_unused(targets, Instant::now() + after);
+            catalog.reads().len()
+        };
+        assert_eq!([kept(&targets, MAX_AGE), kept(&targets, PROJECT_KEEP), kept(&[], MAX_AGE)], [2, 1, 0]);
     }
 
     #[tokio::test]
