@@ -328,10 +328,7 @@ impl Api {
         let device_reports = self.device_reports();
         let shortage = self.read_local(|state| {
             let pool = match pool {
-                "" => {
-                    let mut allowed = state.all_pools().filter(|pool| state.projects().may_use(project, pool.id));
-                    allowed.next().filter(|_| allowed.next().is_none())?
-                }
+                "" => state.projects().only_pool_of(project)?,
                 name => state.pool_by_name(&state.resolve(EntityKind::Pool, name))?,
             };
             let left = state.capacity().pool_space(pool, &device_reports).left?.writable.get();

@@ -77,6 +77,12 @@ impl feature::Projects {
         Some(SnapshotObstacle { why, is_persistent: true, is_flattening: false })
     }
 
+    /// Returns the pool that `project`, which may be empty, may use, unless there are several.
+    pub fn only_pool_of(&self, project: &str) -> Option<&Pool> {
+        let mut allowed = self.all_pools().filter(|pool| self.may_use(project, pool.id));
+        allowed.next().filter(|_| allowed.next().is_none())
+    }
+
     /// Returns the pool for a new volume of `project`: the named one, or the only one that it may use.
     pub(in crate::state::apply) fn pool_for(
         &self,
@@ -84,9 +90,8 @@ impl feature::Projects {
         project: &str,
         name: &str,
     ) -> Result<&Pool, CommandRejection> {
-        let mut allowed = self.all_pools().filter(|pool| self.may_use(project, pool.id));
-        let pool = match (name, allowed.next(), allowed.next()) {
-            ("", Some(only), None) => only,
+        let pool = match (name, self.only_pool_of(project)) {
+            ("", Some(only)) => only,
             _ => self.pool_or_only(name)?,
         };
         self.check_pool(object, project, pool.id).map(|()| pool)
