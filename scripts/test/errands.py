@@ -102,6 +102,7 @@ class Process:
     def __init__(self, role, host, *arguments):
         self.role, self.host, self.dir = role, host, DIR / f"{role}-{host}"
         self.config = self.dir / f"{role}.toml"
+        self.stops = []
         run("ip", "address", "add", f"{NET.of(host)}/32", "dev", "lo", check=False)
         if not self.config.exists():
             token = pflex("cluster", "join-token", "create", "--role", role, "-o", "name", "--timeout", "60s").stdout.strip()
@@ -118,6 +119,7 @@ class Process:
         self.spawn("--config", str(self.config))
 
     def stop(self, signal=15):
+        self.stops.append(time.monotonic())
         self.child.send_signal(signal)
         self.child.wait(60)
 
@@ -334,6 +336,13 @@ def is_well():
     return pflex("status", "--check", check=False).returncode == 0
 
 
+def counts_real_stops(reason: str, at: float) -> bool:
+    """Earlier errands can add up to `mdm-unstable`. The MDM learns of a stop up to a minute late."""
+    found = re.match(r"mdm (\d+): failed or restarted (\d+) times in 10m", reason)
+    stops = [stop for mdm in MDMS if found and mdm.id() == found[1] for stop in mdm.stops if 0 < at - stop < 660]
+    return bool(found) and len(stops) >= int(found[2])
+
+
 def do(errand):
     began = time.monotonic()
     may = re.search(r"may: (.*)", errand.__doc__).group(1)
@@ -341,8 +350,10 @@ def do(errand):
     wait(300, f"all is well after {errand.__name__}", is_well)
     # What was being said while that was asked.
     time.sleep(2)
-    for _, health, reasons in STATUS.since(began):
+    for at, health, reasons in STATUS.since(began):
         for reason in reasons:
+            if counts_real_stops(reason, at):
+                continue
             if may == "nothing" or not re.search(may.replace("NAME", ""), reason):
                 raise Wrong(f"{errand.__name__}: status says without need ({health}): {reason}")
     say(f"{errand.__name__}: {time.monotonic() - began:.0f} s")
