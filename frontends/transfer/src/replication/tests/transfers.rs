@@ -13,7 +13,7 @@ use crate::{
     replication::{
         link::{
             batch,
-            message::{Batch, Begin, Counts, PeerSide, Position},
+            message::{Batch, Begin, Counts, PeerSide, Position, Show},
         },
         primary::{Settings, sender::Transfer},
     },
@@ -77,6 +77,23 @@ async fn commit(connection: &mut Connection, batch: Batch) -> Result<(), Error> 
             Message::Done(()) => return Ok(()),
             other => return Err(other.unexpected("Done")),
         }
+    }
+}
+
+#[tokio::test]
+async fn the_delay_of_the_link_adds_to_the_age_of_a_point_but_the_time_at_the_primary_does_not() {
+    const DELAY_MS: u64 = 200;
+    for (held_ms, least_ms) in [(Some(0), DELAY_MS), (Some(150), 50), (Some(u64::MAX), 0), (None, 0)] {
+        let standby = Standby::start().await;
+        let mut connection = standby.open(&standby.invited()).await.unwrap();
+        let asked = Instant::now();
+        connection.call(Show::message(Vec::new(), false)).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(DELAY_MS)).await;
+        let begin = Begin { point: point(1, &[MIB]), held_ms, ..Begin::default() };
+        connection.call(Message::Begin(begin)).await.unwrap();
+        let most_ms = asked.elapsed().as_millis() as u64 + 1 - (DELAY_MS - least_ms);
+        let age_ms = standby.mdm.side.lock().unwrap().incoming.clone().unwrap().point.unwrap().age_ms;
+        assert!((least_ms..=most_ms).contains(&age_ms), "{age_ms} ms, if held for {held_ms:?}");
     }
 }
 
