@@ -20,7 +20,8 @@ pub(crate) fn agent(timeout: Duration, proxy: Option<Proxy>, trusted: &[CaCertif
         .build();
     // A redirect could send the request to a host that was never configured.
     let config = Agent::config_builder().tls_config(tls).timeout_global(Some(timeout)).max_redirects(0);
-    config.http_status_as_error(false).proxy(proxy).build().into()
+    // ureq would reuse a connection that an HTTP/1.0 server is about to close, and fail the next request.
+    config.max_idle_connections(0).http_status_as_error(false).proxy(proxy).build().into()
 }
 
 /// Returns the environment's HTTP proxy for `url`. Local addresses bypass it: the proxy would resolve them to its own

@@ -63,7 +63,7 @@ pub(super) async fn post(
 mod tests {
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
-        net::TcpListener,
+        net::{TcpListener, TcpStream},
         sync::mpsc,
     };
 
@@ -74,6 +74,16 @@ mod tests {
         store::Store,
     };
 
+    async fn read_request(stream: &mut TcpStream) -> String {
+        let mut request = String::new();
+        while !request.ends_with('}') {
+            let mut part = [0; 4_096];
+            let read = stream.read(&mut part).await.unwrap();
+            request.push_str(std::str::from_utf8(&part[..read]).unwrap());
+        }
+        request
+    }
+
     /// Starts a mock webhook that answers with each HTTP status in turn. Returns its URL and the bodies of the
     /// requests.
     async fn mock_receiver(statuses: &'static [u16]) -> (String, mpsc::Receiver<String>) {
@@ -83,12 +93,7 @@ mod tests {
         tokio::spawn(async move {
             for status in statuses {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut request = String::new();
-                while !request.ends_with('}') {
-                    let mut part = [0; 4_096];
-                    let read = stream.read(&mut part).await.unwrap();
-                    request.push_str(std::str::from_utf8(&part[..read]).unwrap());
-                }
+                let request = read_request(&mut stream).await;
                 let answer = format!("HTTP/1.1 {status} x\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
                 stream.write_all(answer.as_bytes()).await.unwrap();
                 sender.send(request.split_once("\r\n\r\n").unwrap().1.to_owned()).await.unwrap();
@@ -111,6 +116,25 @@ mod tests {
         assert_eq!((&body["event"], &body["alert"]["object"]), (&json!("raised"), &json!("sds s1")));
         assert!(notifier.test(NotificationChannel::Webhook).await.unwrap().contains("204"));
         assert!(notifier.test(NotificationChannel::Webhook).await.unwrap_err().to_string().contains("the final URL"));
+    }
+
+    #[tokio::test]
+    async fn a_connection_that_the_receiver_has_yet_to_close_is_not_reused() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let notifier = Notifier::new(Store::in_memory(), "mgmt1");
+        notifier.set_webhook(&format!("http://{}/hook", listener.local_addr().unwrap()), None).await.unwrap();
+        tokio::spawn(async move {
+            let mut unclosed = Vec::new();
+            loop {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                read_request(&mut stream).await;
+                stream.write_all(b"HTTP/1.0 204 x\r\n\r\n").await.unwrap();
+                unclosed.push(stream);
+            }
+        });
+        for _ in 0..2 {
+            notifier.test(NotificationChannel::Webhook).await.unwrap();
+        }
     }
 
     #[tokio::test]
