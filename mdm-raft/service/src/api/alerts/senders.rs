@@ -43,12 +43,17 @@ impl Senders {
         }
         let first_call = consoles.get(console).map_or(now, |it| it.first_call);
         consoles.insert(console.to_owned(), Candidate { first_call, last_call: now, is_impaired: claim.is_impaired });
-        let takes_over = match consoles.get(sender.as_str()) {
-            Some(current) => current.is_impaired && !claim.is_impaired,
-            None => claim.is_sending || now.saturating_duration_since(first_call) >= PRECEDENCE,
-        };
-        if takes_over {
+        let is_entitled = claim.is_sending || now.saturating_duration_since(first_call) >= PRECEDENCE;
+        if is_entitled && !consoles.contains_key(sender.as_str()) {
             console.clone_into(sender);
+        }
+        // A sender yields only in its own call, or it would retry a message that its successor sends too.
+        if sender == console
+            && claim.is_impaired
+            && let Some((sound, _)) =
+                consoles.iter().filter(|(_, it)| !it.is_impaired).max_by_key(|(_, it)| it.last_call)
+        {
+            sound.clone_into(sender);
         }
         sender == console
     }
@@ -88,6 +93,11 @@ mod tests {
     #[test]
     fn an_impaired_sender_yields_only_to_a_sound_console() {
         let calls = [(0, "a", "si"), (1, "b", "i"), (2, "a", "si"), (3, "c", ""), (4, "a", "si"), (5, "a", "")];
-        assert_eq!(replies(&calls), "a-ac--");
+        assert_eq!(replies(&[&calls[..], &[(6, "c", "")]].concat()), "a-a---c");
+    }
+
+    #[test]
+    fn no_console_takes_over_from_a_sender_whose_retry_succeeds_before_its_next_call() {
+        assert_eq!(replies(&[(0, "a", "si"), (1, "b", ""), (2, "a", "s"), (3, "b", "")]), "a-a-");
     }
 }
