@@ -33,9 +33,12 @@ small_disk_slow() {
 }
 small_disk_quick() { rm "$cluster_dir/slow"; wait "$small_disk_slowed"; }
 
-# Fills the file system, so that only overwrites succeed.
+# Fills the file system, so that only overwrites and metadata commits succeed.
 small_disk_fill() {
-  local free; free=$(df --output=avail --block-size=1 "$small_disk" | tail -n 1)
+  local free metadata=$((64 << 20))
+  # The metadata is at the device's end. A failed commit would take the whole device out of service.
+  fallocate --offset $(($(stat --format %s "$small_disk/device") - metadata)) --length $metadata "$small_disk/device"
+  free=$(df --output=avail --block-size=1 "$small_disk" | tail -n 1)
   fallocate --length $((free - (4 << 20))) "$small_disk/filler" # takes some space itself
   dd if=/dev/zero of="$small_disk/rest" bs=4k status=none 2>/dev/null || true
 }

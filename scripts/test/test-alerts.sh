@@ -183,7 +183,7 @@ raises
 offsite_end
 mended
 
-fault "two of three MDMs are killed" PflexNoLeader
+fault "two of three MDMs are killed" PflexNoLeader PflexOnGrace
 process_kill mdm1
 process_kill mdm2
 raises

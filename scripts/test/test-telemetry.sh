@@ -55,6 +55,8 @@ expect_data() {
     if [ "$store" != "$scraped" ] && [[ $query == "up{"* ]]; then continue; fi
     # These figures exist only for a coded pool, which this cluster lacks.
     if [[ $where == pflex-erasure:* && $query == *'(pflex_pool_'* ]]; then continue; fi
+    # This gauge exists only without a leader; test-alerts.sh causes that.
+    if [[ $query == *pflex_sds_grace_left_seconds* ]]; then continue; fi
     count=$((count + 1))
     wait_for 20 "$where" answers "$store" "$query" || { say "no data: $query"; missing=$((missing + 1)); }
   done < <(queries "$volume")
