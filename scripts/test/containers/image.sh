@@ -9,11 +9,16 @@ set -euo pipefail
 # buildah's mounts disappear with this namespace, even after a failure.
 [ -n "${IN_MOUNT_NAMESPACE:-}" ] || IN_MOUNT_NAMESPACE=1 exec unshare --mount "$0" "$@"
 cache=$1
+mkdir -p "$cache/tmp"
+# buildah 1.28 empties a container if the target of a mount, such as /root/.cache/pflex, is also a parent of buildah's
+# own storage on the host. So buildah gets the cache under another path.
+state=$(mktemp -d /run/pflex-buildah.XXXXXX)
+mount --bind "$cache" "$state"
+trap 'umount --lazy "$state" && rmdir "$state"' EXIT
 # buildah keeps cache mounts in the temporary directory.
 export TMPDIR=$cache/tmp
-mkdir -p "$TMPDIR"
 
-buildah() { command buildah --root "$cache/storage" --runroot "$cache/run" --storage-driver overlay "$@"; }
+buildah() { command buildah --root "$state/storage" --runroot "$state/run" --storage-driver overlay "$@"; }
 build() { buildah build --isolation chroot --pull-never --format docker "$@"; }
 base_of() { grep -oP "^FROM \K$1:\S+" "$root/Dockerfile" | sed 's|^|docker.io/library/|'; }
 
