@@ -34,7 +34,7 @@ const ABANDONED: u64 = 3;
 pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let closed_gate = round.gate.close();
     let volume = format!("abandoned-{:x}", round.random.random::<u32>());
-    let (server, host) = (steps::any(round, Role::Sds), steps::any(round, Role::Mdm));
+    let (server, host) = (any_used_server(round)?, steps::any(round, Role::Mdm));
     let (real, client) = set_up(round, &volume, host)?;
     let abandoned = Disk { address: Address::Unix(client.dir().join("nbd")), ..real.clone() };
     let survivor = steps::follower(round, host);
@@ -87,6 +87,17 @@ pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let is_real = values.chunks(2).all(|pair| pair == [REAL, BEFORE]);
     round.expect(is_real, format!("the volume has only the real cluster's writes: {values:?}"));
     Ok(())
+}
+
+/// Returns a server with at least half as many PGs as the fullest. An earlier round may have emptied a server, and a
+/// half without replicas acknowledges nothing.
+fn any_used_server(round: &mut Round<'_>) -> Result<Process, ClusterError> {
+    let pgs = until_done(round, || round.cluster.placements())?;
+    let count = |server: &Process| pgs.iter().filter(|pg| pg.is_on(*server)).count();
+    let mut servers = round.cluster.processes_of(Role::Sds);
+    let most = servers.iter().map(count).max().unwrap_or_default();
+    servers.retain(|server| 2 * count(server) >= most);
+    Ok(steps::pick(round, &servers))
 }
 
 /// Fills a new volume, and maps it to the cluster's clients and to one of this nemesis, which runs beside `host`.
