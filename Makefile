@@ -244,7 +244,7 @@ test-containers: ## build the Dockerfile, and test compose.yaml in a private Doc
 test-mixed: setup rocksdb ## test a Raft group that is mixed with the previous release, PREVIOUS=BINARY
 	@PREVIOUS="$(abspath $(PREVIOUS))" scripts/test/cargo.sh test --locked --workspace --test control_plane -- --ignored --nocapture quorum::mixed
 
-acceptance: setup build ## kill processes under load and measure IO stalls (about nine minutes)
+acceptance: setup build ## kill processes under load and measure IO stalls (about 15 minutes)
 	@scripts/test/acceptance.sh $(ARGS)
 
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)

@@ -12,7 +12,6 @@ use crate::{
     state::limits::TOKEN_LIFETIME_MS,
 };
 
-/// The object of findings about the group as a whole.
 /// An unstable member degrades the cluster until it has been up for this long. After that it is a notice, so that a
 /// repair shows at once and not only when the failures have aged.
 const PROBATION: Duration = Duration::from_secs(5);
