@@ -66,7 +66,7 @@ impl From<OpenError> for Error {
             OpenError::Unknown { name } => {
                 Self::new(libc::ENOENT, format!("no volume {name:?} is mapped to this client; see `pflex volume map`"))
             }
-            OpenError::NoSnapshot { .. } => Self::with_sources(libc::ENOENT, &error),
+            OpenError::Unconfirmed { .. } | OpenError::NoSnapshot { .. } => Self::with_sources(libc::ENOENT, &error),
             OpenError::Refused { name, reason } => Self::new(libc::EACCES, format!("cannot open {name:?}: {reason}")),
             OpenError::ShuttingDown => Self::with_sources(libc::ESHUTDOWN, &error),
         }

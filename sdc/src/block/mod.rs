@@ -215,6 +215,15 @@ pub enum OpenError {
         /// The export name that the NBD client asked for.
         name: String,
     },
+    /// The client's map lacks the export, but may be out of date, as after a start from the cache.
+    #[error(
+        "{name:?} is not mapped to this client in its last cluster map, and no MDM has sent a current one; see \
+         `pflex status`"
+    )]
+    Unconfirmed {
+        /// The export name that the NBD client asked for.
+        name: String,
+    },
     /// The requested export names a snapshot that the mapped volume does not have.
     #[error("volume {volume} has no snapshot {snapshot:?}")]
     NoSnapshot {

@@ -29,7 +29,7 @@ use crate::{
 /// How long to wait for an unknown export name to appear: the cluster map reaches this client shortly after `volume
 /// map` returns.
 const NAME_GRACE: Duration = Duration::from_millis(500);
-/// The same while the map is older than this process's registration, and so cannot show that a name is unknown.
+/// The same while the map is not authoritative, and so cannot show that a name is unknown.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(5);
 
 /// A volume and its mapping to this client, as of one cluster map.
@@ -381,6 +381,9 @@ impl MappedVolumes {
 
     /// Builds the error for an unknown export. Snapshot details are revealed only if the parent volume is mapped here.
     fn unknown_export_error(&self, name: &str) -> OpenError {
+        if !self.is_authoritative() {
+            return OpenError::Unconfirmed { name: name.to_owned() };
+        }
         let Some((volume, snapshot)) = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume))
         else {
             return OpenError::Unknown { name: name.to_owned() };
@@ -436,8 +439,7 @@ impl Exports for MappedVolumes {
     }
 
     async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
-        let is_behind = self.registered.get().is_some() && !self.is_authoritative();
-        let grace = if is_behind { CATCH_UP_GRACE } else { NAME_GRACE };
+        let grace = if self.is_authoritative() { NAME_GRACE } else { CATCH_UP_GRACE };
         let mapped = self.wait_for(grace, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
         let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
@@ -468,16 +470,24 @@ mod tests {
     use crate::engine::{Identity, IoTimeouts, Routes, UnflushedMarks};
 
     #[tokio::test(start_paused = true)]
-    async fn a_map_from_before_the_registration_does_not_refuse_a_name_early() {
+    async fn only_an_authoritative_map_refuses_a_name_early_or_calls_it_unknown() {
         let (dir, process) = (tempfile::tempdir().unwrap(), ProcessId::from_bytes([1; 16]));
         let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot: 1 };
         let routes = Arc::new(Routes::new(&TlsContext::plaintext()));
         let engine = Engine::new(identity, IoTimeouts::default(), routes, UnflushedMarks::in_dir(dir.path().into()));
         let volumes = MappedVolumes::new(engine, Arc::default(), identity.sdc, WrappingKeys::default());
-        volumes.set_registered((ClusterMap::default().generation, Revision(2)));
-        for (revision, waits) in [(1, true), (2, false)] {
+        let (unconfirmed, unknown) =
+            (OpenError::Unconfirmed { name: "db".into() }, OpenError::Unknown { name: "db".into() });
+        // The cached map, a lagging follower's, and the one with the registration.
+        let cases = [(0, CATCH_UP_GRACE, &unconfirmed), (1, CATCH_UP_GRACE, &unconfirmed), (2, NAME_GRACE, &unknown)];
+        for (revision, grace, error) in cases {
+            if revision > 0 {
+                volumes.set_registered((ClusterMap::default().generation, Revision(2)));
+            }
             volumes.apply_map(Some(&ClusterMap { revision: Revision(revision), ..ClusterMap::default() }));
-            assert_eq!(tokio::time::timeout(2 * NAME_GRACE, volumes.open("db")).await.is_err(), waits);
+            let started = tokio::time::Instant::now();
+            assert_eq!(volumes.open("db").await.err().as_ref(), Some(error));
+            assert_eq!(started.elapsed(), grace, "revision {revision}");
         }
     }
 }

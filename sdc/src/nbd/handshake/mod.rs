@@ -423,7 +423,7 @@ fn refuse(output: &mut BytesMut, option: u32, error: u32, why: &str) {
 
 fn refuse_open(output: &mut BytesMut, option: u32, error: &OpenError) {
     let code = match error {
-        OpenError::Unknown { .. } | OpenError::NoSnapshot { .. } => rep::ERR_UNKNOWN,
+        OpenError::Unknown { .. } | OpenError::Unconfirmed { .. } | OpenError::NoSnapshot { .. } => rep::ERR_UNKNOWN,
         OpenError::Refused { .. } => rep::ERR_POLICY,
         OpenError::ShuttingDown => rep::ERR_SHUTDOWN,
     };
