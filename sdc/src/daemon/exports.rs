@@ -381,18 +381,18 @@ impl MappedVolumes {
 
     /// Builds the error for an unknown export. Snapshot details are revealed only if the parent volume is mapped here.
     fn unknown_export_error(&self, name: &str) -> OpenError {
-        if !self.is_authoritative() {
-            return OpenError::Unconfirmed { name: name.to_owned() };
-        }
-        let Some((volume, snapshot)) = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume))
-        else {
-            return OpenError::Unknown { name: name.to_owned() };
-        };
-        if !internal_volume::is_internal(name) && self.map().volume_named(name).is_some() {
+        let parts = name.split_once('@').filter(|(volume, _)| self.read().contains_key(*volume));
+        if parts.is_some() && !internal_volume::is_internal(name) && self.map().volume_named(name).is_some() {
             let reason = format!("the snapshot is not mapped to this client; run `pflex volume map {name} CLIENT`");
             return OpenError::Refused { name: name.to_owned(), reason };
         }
-        OpenError::NoSnapshot { volume: volume.to_owned(), snapshot: snapshot.to_owned() }
+        if !self.is_authoritative() {
+            return OpenError::Unconfirmed { name: name.to_owned() };
+        }
+        match parts {
+            Some((volume, snapshot)) => OpenError::NoSnapshot { volume: volume.into(), snapshot: snapshot.into() },
+            None => OpenError::Unknown { name: name.to_owned() },
+        }
     }
 
     fn map(&self) -> ClusterMap {
@@ -464,18 +464,45 @@ impl Exports for MappedVolumes {
 #[cfg(test)]
 mod tests {
     use pflex_common::net::TlsContext;
-    use pflex_proto::ids::{ClusterId, ProcessId};
+    use pflex_proto::{
+        ids::{ClusterId, ProcessId},
+        pb,
+    };
 
     use super::*;
     use crate::engine::{Identity, IoTimeouts, Routes, UnflushedMarks};
 
-    #[tokio::test(start_paused = true)]
-    async fn only_an_authoritative_map_refuses_a_name_early_or_calls_it_unknown() {
+    fn no_volumes() -> (MappedVolumes, tempfile::TempDir) {
         let (dir, process) = (tempfile::tempdir().unwrap(), ProcessId::from_bytes([1; 16]));
         let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot: 1 };
         let routes = Arc::new(Routes::new(&TlsContext::plaintext()));
         let engine = Engine::new(identity, IoTimeouts::default(), routes, UnflushedMarks::in_dir(dir.path().into()));
-        let volumes = MappedVolumes::new(engine, Arc::default(), identity.sdc, WrappingKeys::default());
+        (MappedVolumes::new(engine, Arc::default(), identity.sdc, WrappingKeys::default()), dir)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_outdated_map_still_tells_an_unmapped_snapshot_from_a_missing_one() {
+        let (volumes, _dir) = no_volumes();
+        let mapping = pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), ..Default::default() };
+        let volume = pb::Volume { pool_id: 1, size_bytes: 4096, vtree_id: 1, ..Default::default() };
+        let map = pb::ClusterMap {
+            cluster_id: ClusterId::default().as_bytes().to_vec(),
+            revision: 1,
+            pools: vec![pb::Pool { id: 1, pg_count: 1, copies: 2, ..Default::default() }],
+            volumes: vec![
+                pb::Volume { id: 1, name: "db".into(), mappings: vec![mapping], ..volume.clone() },
+                pb::Volume { id: 2, name: "db@monday".into(), ..volume },
+            ],
+            ..Default::default()
+        };
+        volumes.apply_map(Some(&ClusterMap::from_full(map).unwrap()));
+        assert!(matches!(volumes.open("db@monday").await.err(), Some(OpenError::Refused { .. })));
+        assert!(matches!(volumes.open("db@tuesday").await.err(), Some(OpenError::Unconfirmed { .. })));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_an_authoritative_map_refuses_a_name_early_or_calls_it_unknown() {
+        let (volumes, _dir) = no_volumes();
         let (unconfirmed, unknown) =
             (OpenError::Unconfirmed { name: "db".into() }, OpenError::Unknown { name: "db".into() });
         // The cached map, a lagging follower's, and the one with the registration.
