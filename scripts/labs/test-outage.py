@@ -74,8 +74,9 @@ class Story:
             time.sleep(1)
             self._database.wait_for_commits(self._ledger, 1)
         times = self._ledger.acknowledged[first:]
-        longest = max(later - earlier for earlier, later in itertools.pairwise(times))
-        require(longest <= MAX_PAUSE_SECONDS, f"PostgreSQL paused for {longest:.1f} s")
+        longest, start = max((later - earlier, earlier) for earlier, later in itertools.pairwise(times))
+        since = time.strftime("%H:%M:%S UTC", time.gmtime(start))
+        require(longest <= MAX_PAUSE_SECONDS, f"PostgreSQL paused for {longest:.1f} s from {since}")
         return f"{len(times)} commits, with a longest pause of {longest:.2f} s"
 
 
