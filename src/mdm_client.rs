@@ -6,7 +6,7 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use pflex_admin::Admin;
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient, MdmError, RequestId},
     net::{Endpoint, TlsContext},
@@ -14,7 +14,7 @@ use pflex_common::{
 use pflex_proto::{
     auth::bearer::Bearer,
     grpc_error_status::{self, Reason},
-    pb::ErrorCause,
+    pb::{ErrorCause, WhoAmIRequest},
     rpc::Method,
 };
 use prost::Message;
@@ -164,6 +164,20 @@ impl Session {
     /// Like [`Self::admin`], for calls to the leader.
     pub(crate) async fn leader(&self) -> Result<Admin, Failure> {
         self.admin(Freshness::Linearizable).await
+    }
+
+    /// Refuses a project's credential. A command that acts on an object's absence needs this: the lists that a project
+    /// gets lack all servers, and the clients and volumes of others.
+    pub(crate) async fn require_whole_cluster(&self, what: &str) -> Result<(), Failure> {
+        let caller = match mdm_read!(self, what, Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {})) {
+            Ok(caller) if !caller.project.is_empty() => caller,
+            // MDMs without users have no projects either.
+            Err(failure) if !failure.is_unimplemented() => return Err(failure),
+            Ok(_) | Err(_) => return Ok(()),
+        };
+        let why = format!("{what}: {} sees only project {}, not the whole cluster", caller.name, caller.project);
+        let remedy = if saved_logins::given_key().is_some() { "unset PFLEX_TOKEN" } else { "run `pflex logout` first" };
+        Err(Failure::new(Exit::NotAllowed, why).remedy(remedy))
     }
 
     /// Returns the conversion of an error. `what` names the operation: "list volumes".

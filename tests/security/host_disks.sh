@@ -166,6 +166,11 @@ sed -zi 's|\[\[device\]\]\npath = "[^"]*_d"\n[^[]*||' 2/host/sds/sds.toml
 setup 2 start >output 2>&1
 expect 0 "^has-device two from server two of this cluster" listed 1 d
 expect 4 "it is device $(device d id) of its cluster" pflex 1 setup wipe-disk /dev/sdd --yes
+# A project sees no device, which does not mean that the cluster has none.
+pflex 1 project create shop >output 2>&1
+key=$(pflex 1 key create shop --role operator --project shop -o name 2>output)
+PFLEX_TOKEN=$key expect 5 "only project shop.*unset PFLEX_TOKEN" pflex 1 setup wipe-disk /dev/sdd --yes
+PFLEX_TOKEN=$key expect 0 "^has-device null" listed 1 d
 expect 4 "another cluster.*init --restore" setup 3 init --address 10.99.0.3 --device /dev/sdd
 setup 3 join --device /dev/sdd --name three --no-mdm <invitation >output 2>&1
 is d sds three

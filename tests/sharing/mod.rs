@@ -2,6 +2,7 @@
 //! name.
 
 mod audit;
+mod cluster_commands;
 mod front_ends;
 mod http_routes;
 mod methods;

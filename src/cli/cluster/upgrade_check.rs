@@ -69,6 +69,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     // With `--wait`, keep retrying: a cluster with one MDM has no leader while that MDM restarts.
     let session = if args.wait { session.with_timeout(env.options.timeout.unwrap_or(LONG_TIMEOUT)) } else { session };
     let to = args.to.unwrap_or_else(this_release);
+    session.require_whole_cluster("check the upgrade").await?;
     loop {
         let status = fetch_status(&session, fresh).await?;
         let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;

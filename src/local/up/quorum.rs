@@ -30,6 +30,9 @@ impl Up {
     pub(super) async fn form_quorum(&mut self, mut wanted: Wanted, deadline: Instant) -> Result<(), Failure> {
         let ClusterStatus { mut members, has_codes, .. } = self.wait_for_leader(deadline).await?;
         self.has_quorum = true;
+        if self.cluster_file.complete {
+            self.session.require_whole_cluster("check the local cluster").await?;
+        }
         if wanted.spares > Some(0) && !has_codes {
             return Err(Failure::new(Exit::Conflict, "the running MDMs are too old for spares")
                 .remedy("run `pflex down` first"));

@@ -6,11 +6,10 @@ use std::{
     time::Duration,
 };
 
-use pflex_admin::mdm_read;
 use pflex_common::net::TlsContext;
 use pflex_proto::{
     ids::{ClusterId, DeviceId},
-    pb::{ListRequest, SdsRow, SdsStats},
+    pb::{SdsRow, SdsStats},
 };
 use pflex_sds::{
     daemon::{ConfigFile, DiskContent, DiskSize, KnownDisks},
@@ -21,6 +20,7 @@ use pflex_sds::{
 use super::{
     ListArgs,
     add::refusal,
+    all_servers,
     local_server::LocalServer,
     survey::{self, BlockDevice},
 };
@@ -30,7 +30,7 @@ use crate::{
     global_options::Options,
     mdm_address_cache::Members,
     mdm_and_context_flags::{Target, TopTarget},
-    mdm_client::{Freshness, Session},
+    mdm_client::Session,
     output::{self, Document, Format, Record, Value},
     setup::{DirArg, block_on, installation::Installation},
     trace_context::Trace,
@@ -104,11 +104,7 @@ impl Host {
         let tls = TlsContext::plaintext();
         if let Ok(members) = target.members(&tls) {
             let members = Members { cluster: host.cluster.or(members.cluster), ..members };
-            let (session, request) =
-                (Session::for_members(members, CLUSTER_TIMEOUT, trace, &tls), ListRequest::default());
-            let reply: Result<_, Failure> =
-                mdm_read!(session, "list devices", Freshness::Linearizable, Admin.list_sds(request));
-            host.servers = reply.ok().map(|reply| reply.sds);
+            host.servers = all_servers(&Session::for_members(members, CLUSTER_TIMEOUT, trace, &tls)).await.ok();
         }
         Ok(host)
     }

@@ -14,6 +14,9 @@ mod wipe;
 
 use std::path::PathBuf;
 
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{ListRequest, SdsRow};
+
 pub(super) use self::{
     add::add,
     grow::grow,
@@ -22,7 +25,13 @@ pub(super) use self::{
     wipe::wipe,
 };
 use super::DirArg;
-use crate::{confirm::ConfirmArgs, mdm_and_context_flags::Target, units::parse_size};
+use crate::{
+    confirm::ConfirmArgs,
+    error::Failure,
+    mdm_and_context_flags::Target,
+    mdm_client::{Freshness, Session},
+    units::parse_size,
+};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
@@ -101,4 +110,11 @@ pub(crate) struct WipeArgs {
     confirm: ConfirmArgs,
     #[command(flatten)]
     target: Target,
+}
+
+/// Lists every server with its devices, so that a device that is not listed is known to be removed.
+async fn all_servers(session: &Session) -> Result<Vec<SdsRow>, Failure> {
+    let what = "list devices";
+    session.require_whole_cluster(what).await?;
+    Ok(mdm_read!(session, what, Freshness::Linearizable, Admin.list_sds(ListRequest::default()))?.sds)
 }

@@ -7,13 +7,11 @@ use std::{
     time::Duration,
 };
 
-use pflex_admin::mdm_read;
 use pflex_common::net::TlsContext;
-use pflex_proto::pb::ListRequest;
 use pflex_sds::{daemon::DiskContent, store::Superblock};
 use rustix::fs::OFlags;
 
-use super::WipeArgs;
+use super::{WipeArgs, all_servers};
 use crate::{
     cli::cluster::fetch_status,
     confirm::confirm_local,
@@ -55,6 +53,10 @@ pub(in crate::setup) fn wipe(args: WipeArgs, options: &Options, top: TopTarget, 
     if !without_cluster {
         let timeout = options.timeout.unwrap_or(DEFAULT_TIMEOUT);
         let need = block_on(need_for(&device, &top.merge(target), timeout, trace)).map_err(|failure| {
+            // The cluster is there, so `--without-cluster` would be bad advice.
+            if failure.exit() == Exit::NotAllowed {
+                return failure;
+            }
             let why = format!("{name} is not wiped: its cluster cannot be asked: {}", failure.without_remedy());
             let remedy =
                 format!("name cluster {} with --mdm; if it is gone for good, give --without-cluster", device.cluster);
@@ -86,7 +88,7 @@ async fn need_for(
     if fetch_status(&session, fresh).await?.recovering {
         return Ok(Some("its cluster is recovering, and may not know yet that it needs the device".to_owned()));
     }
-    let servers = mdm_read!(session, "list devices", fresh, Admin.list_sds(ListRequest::default()))?.sds;
+    let servers = all_servers(&session).await?;
     let listed = servers.iter().flat_map(|row| &row.devices).find(|it| it.uuid[..] == device.uuid.as_bytes()[..]);
     Ok(listed.map(|it| format!("it is device {} of its cluster; remove the device or its node first", it.id)))
 }
