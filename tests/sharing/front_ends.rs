@@ -37,6 +37,13 @@ async fn two_csi_controllers_and_proxmox_share_a_cluster() {
     test.unpublish(&own, "sdc3").await.unwrap();
     test.delete(&own).await.unwrap();
     assert_eq!(host.json("volume show pvc-1 -o json")["mapped_to"][0], "sdc3");
+
+    // A node outside the project is not reported as fenced.
+    host.expect(0, "volume map pvc-2 sdc2");
+    for node in ["sdc2", ""] {
+        refused(test.unpublish(&other, node).await, Code::PermissionDenied, "outside the project");
+    }
+    test.unpublish(&other, "sdc4").await.unwrap();
 }
 
 #[test]

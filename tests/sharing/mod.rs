@@ -2,8 +2,8 @@
 //! name.
 
 mod audit;
-mod cluster_commands;
 mod front_ends;
+mod hidden_objects;
 mod http_routes;
 mod methods;
 mod quotas;

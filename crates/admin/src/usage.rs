@@ -160,7 +160,7 @@ impl Admin {
         Ok(mdm_read!(self, Admin.list_volumes(request))?.volumes.pop().unwrap_or_default())
     }
 
-    async fn clients(&self, name: &str) -> Result<Vec<SdcRow>, MdmError> {
+    pub(crate) async fn clients(&self, name: &str) -> Result<Vec<SdcRow>, MdmError> {
         Ok(mdm_read!(self, Admin.list_sdcs(ListRequest { stale: self.is_stale, name: name.to_owned() }))?.sdcs)
     }
 

@@ -12,7 +12,7 @@ use crate::{
     cli::{
         CommandEnv,
         help::name_completion::NameKind,
-        shared::{transfer_fields as fields, transfer_fields::format_age},
+        shared::{id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age},
     },
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
@@ -113,9 +113,30 @@ impl Catalog {
         crate::cli::shared::id_to_name_lookup::expect_one(page.backups, "backup", &choice.id)
     }
 
+    /// A project's list lacks the backups that are damaged or shared with other projects. The MDMs still know each
+    /// volume's newest.
+    async fn warn_of_unlisted(&self, chosen: &Backup, listed: &[String]) -> Result<(), Failure> {
+        let Self::Cluster { session, target } = self else { return Ok(()) };
+        let fresh = Freshness::Linearizable;
+        for newest in mdm_read!(session, "find the newest backup", fresh, Backups.list_newest(list_all(fresh)))?.backups
+        {
+            let is_newer = (target.is_empty() || newest.target == *target) && newest.backup > chosen.id;
+            if is_newer && !listed.contains(&newest.backup) && chosen.volumes.iter().any(|it| it.name == newest.volume)
+            {
+                eprintln!(
+                    "warning: skipping backup {} of volume {}, which is not listed: it may be damaged, or hold volumes \
+                     of another project",
+                    newest.backup, newest.volume
+                );
+            }
+        }
+        Ok(())
+    }
+
     async fn latest(&self, choice: &BackupChoice) -> Result<Backup, Failure> {
         // The volume is matched here: the target's filter would hide a newer backup whose manifest is damaged.
         let mut backups = self.list("").await?;
+        let listed: Vec<_> = backups.iter().map(|it| it.id.clone()).collect();
         let unreadable: Vec<_> = backups.extract_if(.., |it| !is_readable(it)).collect();
         backups.retain(|backup| is_candidate(backup, choice));
         let own = match self {
@@ -134,6 +155,7 @@ impl Catalog {
         }
         if let Some((backup, warnings)) = found {
             choice.claims.check_unambiguous(backup, &backups)?;
+            self.warn_of_unlisted(backup, &listed).await?;
             warnings
                 .iter()
                 .chain(&choice.claims.warnings(backup, &backups))

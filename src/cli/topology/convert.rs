@@ -42,6 +42,7 @@ pub(crate) struct Args {
 
 /// A device that is refused does not keep the others from being converted, but fails the command.
 pub(crate) async fn run(env: &CommandEnv, session: &Session, args: Args) -> Result<(), Failure> {
+    session.require_whole_cluster("convert devices").await?;
     let found = devices(session, args.sds.as_deref()).await?;
     if let Some(id) = args.ids.iter().find(|id| found.iter().all(|device| device.id != **id)) {
         return Err(Failure::new(Exit::NotFound, format!("device {id} does not exist"))

@@ -67,6 +67,7 @@ struct Keys<'a> {
 }
 
 pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
+    session.require_whole_cluster("rotate keys").await?;
     let mut ring = KeyRing::load(&args.key_file).map_err(key_failure)?;
     for file in &args.old_key_file {
         ring.append(KeyRing::load(file).map_err(key_failure)?);

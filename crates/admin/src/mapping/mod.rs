@@ -8,7 +8,11 @@ mod take_over;
 
 use std::time::Duration;
 
-use pflex_proto::{grpc_error_status::Reason, id_in_place_of_name::by_id, pb};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    id_in_place_of_name::by_id,
+    pb,
+};
 use tokio::sync::watch;
 
 pub use self::{compat::REVOKED_WITHIN_MS, take_over::is_sole_client};
@@ -32,7 +36,31 @@ impl Admin {
 
     /// Like [`unmap`](Self::unmap), but succeeds if the mapping no longer exists.
     pub async fn ensure_unmapped(&self, volume: u64, client: u32) -> Result<(), MdmError> {
-        unless_deleted(self.unmap(&by_id(volume), &by_id(client)).await.map(drop))
+        match self.unmap(&by_id(volume), &by_id(client)).await {
+            Err(error) if is_not_found(&error) => self.refuse_outside_client(volume, client).await,
+            result => result.map(drop),
+        }
+    }
+
+    /// Fails if the volume is mapped to this client, and the client is outside the caller's project. The MDM calls such
+    /// a client "not found", like a deleted one, but it keeps its access.
+    pub async fn refuse_outside_client(&self, volume: u64, client: u32) -> Result<(), MdmError> {
+        match self.clients(&by_id(client)).await {
+            Err(error) if is_not_found(&error) => {}
+            result => return result.map(drop),
+        }
+        // Read second: a deleted client has no mappings.
+        match self.volume(&by_id(volume)).await {
+            Ok(pb::Volume { name, mappings, .. }) if mappings.iter().any(|it| it.sdc_id == client) => {
+                let why = format!(
+                    "volume {name} stays mapped to client {}, which is outside the project; have an administrator \
+                     unmap it, or assign the client to the project",
+                    by_id(client)
+                );
+                Err(MdmError::Refused(Box::new(grpc_error_status::status(Reason::NotAllowed, why))))
+            }
+            result => unless_deleted(result.map(drop)),
+        }
     }
 
     /// Unmaps the volume from these clients, and waits for that and for its earlier revocations.
@@ -113,7 +141,11 @@ impl Admin {
 }
 
 fn unless_deleted(result: Result<(), MdmError>) -> Result<(), MdmError> {
-    result.or_else(|error| if error.reason() == Some(Reason::NotFound) { Ok(()) } else { Err(error) })
+    result.or_else(|error| if is_not_found(&error) { Ok(()) } else { Err(error) })
+}
+
+fn is_not_found(error: &MdmError) -> bool {
+    error.reason() == Some(Reason::NotFound)
 }
 
 #[cfg(test)]

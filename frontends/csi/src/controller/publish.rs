@@ -78,6 +78,12 @@ pub(super) async fn unpublish(
     let mut clients: Vec<u32> = volume.mappings.iter().map(|mapping| mapping.sdc_id).collect();
     if !request.node_id.is_empty() {
         let client = cluster.client(request.node_id).await?.map(|client| client.id);
+        if client.is_none() {
+            // The node's client may be hidden from the driver's project, not deleted.
+            for &other in &clients {
+                cluster.mdm.refuse_outside_client(volume.id, other).await.map_err(to_status)?;
+            }
+        }
         clients.retain(|id| Some(*id) == client);
     }
     cluster.mdm.unmap_and_fence(volume.id, &clients).await.map_err(to_status)?;

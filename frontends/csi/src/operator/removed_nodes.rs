@@ -58,7 +58,8 @@ fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties
             Some(_) => {}
             None => plan.warnings.push(format!(
                 "node {node} has the state of a client, but the cluster has no client {name}; to join again, empty \
-                 the client's directory on that node and delete pod {}",
+                 the client's directory on that node and delete pod {}; but if the client is outside the driver's \
+                 project, run `pflex project assign`",
                 pod.name()
             )),
         }
