@@ -27,7 +27,7 @@ def queues(client: Client, previous: Path | None) -> str:
     expected = 1 if client.driver == "fuse" else min(processors, MAX_QUEUES)
     require(count == expected, f"{device.disk.name} has {count} queues, not {expected}")
     largest = int((device.disk / "queue" / "max_sectors_kb").read_text())
-    expected = {"ublk": 1024, "nbd": 512}.get(client.driver, largest)
+    expected = largest if client.driver == "fuse" else 1024
     require(largest == expected, f"requests have up to {largest} KiB, not {expected}")
     if client.driver == "ublk":
         for offset, length, expected in ((MIB, MIB, 1), (MIB - BLOCK, 2 * BLOCK, 2)):
