@@ -55,7 +55,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
     let dir = cluster_dir(args.dir)?;
     let nothing = || {
         Failure::new(Exit::NotFound, format!("{} contains no cluster created by `pflex up`", dir.display()))
-            .remedy("name its directory with --dir")
+            .remedy("name its directory with --dir, or stop a host of `pflex setup` with `pflex setup stop`")
     };
     // Check that the cluster exists first, because taking the lock would create its directory.
     if !dir.join(cluster_file::FILE).exists() {

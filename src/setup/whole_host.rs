@@ -177,8 +177,6 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
         host.with_cluster(&address, create_pool)?;
     }
     host.finish(&address, &devices, &place, None)?;
-    let console = console_address(&host.installation.settings(Role::Mgmt)?);
-    eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
     let then = ", and after all hosts have joined `pflex cluster end-recovery` and `pflex user create`";
     eprintln!("next: `pflex setup invite`{}", if restore { then } else { "" });
     Ok(())
@@ -499,6 +497,10 @@ impl Host {
             None => eprintln!("commands on this host need `pflex login admin` first"),
         }
         self.say_how_it_runs();
+        if roles.contains(&Role::Mgmt) {
+            let console = console_address(&installation.settings(Role::Mgmt)?);
+            eprintln!("the console is at https://{}/", console.wildcard_to_loopback());
+        }
         Ok(())
     }
 

@@ -22,6 +22,7 @@ pflex 1 alert webhook http://10.99.0.4:9999/hook >output 2>&1
 for n in 2 3; do
   invite
   expect 0 "this host runs .*mgmt" join $n --device $n/disk "${size[@]}"
+  grep -q "^the console is at https://127.0.0.1:5000/" output
 done
 await pflex 1 status --check
 for n in 2 3; do await pflex $n alert test; done
