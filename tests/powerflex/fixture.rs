@@ -1,6 +1,7 @@
 //! A cluster with a console, and a client for its PowerFlex API that uses HTTPS and verifies the certificate.
 
 use std::{
+    collections::BTreeMap,
     io::Write as _,
     process::{Command, Stdio},
     sync::Arc,
@@ -25,7 +26,12 @@ impl Gateway {
     /// Starts a cluster. PowerFlex volume sizes are multiples of 8 GiB, so its sparse device files are larger than in
     /// other tests.
     pub(crate) fn start(counts: &str) -> Self {
-        let cluster = Cluster::start_with(&format!("{counts} --device-size 16GiB"));
+        Self::start_in(BTreeMap::new(), counts)
+    }
+
+    /// Like `start`, with variables for every command and daemon.
+    pub(crate) fn start_in(environment: BTreeMap<&'static str, String>, counts: &str) -> Self {
+        let cluster = Cluster::start_in(environment, &format!("{counts} --device-size 16GiB"), |_, _| {});
         start_console(&cluster);
         let pem = eventually("the console has a certificate", || {
             std::fs::read(cluster.dir().join("mgmt1/data/https/server-cert.pem")).ok()

@@ -27,9 +27,9 @@ fn value(field: &str, schema: &Value, name: &str) -> Value {
     }
 }
 
-#[test]
-fn no_route_shows_or_changes_the_objects_of_another_project() {
-    let mut gateway = Gateway::start("--mdm 1 --sds 2 --sdc 1");
+/// Panics at the first violation, on MDMs with this planted bug.
+fn call_every_route(planted: &str) {
+    let mut gateway = Gateway::start_in([("PLANTED_MDM_BUG", planted.to_owned())].into(), "--mdm 1 --sds 2 --sdc 1");
     let bearer = format!("Bearer {}", two_teams(&gateway.cluster).key);
     assert!(gateway.user("create shop-cinder --role operator --project shop", PASSWORD));
     let admin = format!("Bearer {}", gateway.cluster.expect(0, "key create root --role admin -o name").trim());
@@ -54,7 +54,7 @@ fn no_route_shows_or_changes_the_objects_of_another_project() {
                     .map(|(field, schema)| (field.clone(), value(field, schema, name)))
                     .collect();
                 let (status, reply) = gateway.fetch(&bearer, &path, Some(&body.into()));
-                assert!(status >= 400 || !reply.contains(FOREIGN), "{path} on {name}: {reply}");
+                assert!(status >= 400 || !reply.contains(FOREIGN), "violation: {path} on {name}: {reply}");
             }
         } else if let Some((list, _)) = path.split_once('{') {
             let names = NAMES.iter().chain(&["shop-db", "shop-host", "shop-daily", "default"]);
@@ -74,8 +74,8 @@ fn no_route_shows_or_changes_the_objects_of_another_project() {
             .chain(&["bank-idle"])
             .filter(|name| page.contains(**name))
             .fold(body, |body, name| body.replace(name, ""));
-        assert!(!body.contains(FOREIGN) || page.ends_with("/bank"), "{page} gives {status}: {body}");
-        assert!(status >= 400 || !page.contains("/bank"), "{page} gives {status}");
+        assert!(!body.contains(FOREIGN) || page.ends_with("/bank"), "violation: {page} gives {status}: {body}");
+        assert!(status >= 400 || !page.contains("/bank"), "violation: {page} gives {status}");
         shown += usize::from(status == 200);
     }
     assert!(shown > 40, "only {shown} pages were shown");
@@ -88,11 +88,11 @@ fn no_route_shows_or_changes_the_objects_of_another_project() {
     gateway.operator = basic("", &gateway.login("shop-cinder", PASSWORD));
     let own_client = gateway.ids("Sdc").remove(0);
     for (kind, objects) in &all {
-        assert!(!gateway.get(&format!("types/{kind}/instances")).to_string().contains(FOREIGN), "{kind}");
+        assert!(!gateway.get(&format!("types/{kind}/instances")).to_string().contains(FOREIGN), "violation: {kind}");
         for object in objects.as_array().unwrap() {
             for link in object["links"].as_array().unwrap() {
                 let (_, reply) = gateway.send(&gateway.operator, &text(&link["href"]), None);
-                assert!(!reply.to_string().contains(FOREIGN), "{link}: {reply}");
+                assert!(!reply.to_string().contains(FOREIGN), "violation: {link}: {reply}");
             }
             let body = json!({ "sdcId": own_client, "newName": "shop-x", "sizeInGB": "16", "removeMode": "ONLY_ME", "allSdcs": "" });
             for action in [
@@ -107,13 +107,30 @@ fn no_route_shows_or_changes_the_objects_of_another_project() {
                 if object.to_string().contains(FOREIGN) {
                     assert!(
                         gateway.post_action(kind, &text(&object["id"]), action, body.clone()).0 >= 400,
-                        "{action} on {object}"
+                        "violation: {action} on {object}"
                     );
                 }
             }
         }
     }
-    assert_eq!(others(&gateway.cluster), before);
+    assert_eq!(others(&gateway.cluster), before, "violation: changed outside the project");
+}
+
+#[test]
+fn no_route_shows_or_changes_the_objects_of_another_project() {
+    call_every_route("");
+}
+
+#[test]
+#[should_panic(expected = "violation: ")]
+fn a_state_machine_that_does_not_check_projects_is_found() {
+    call_every_route("unconfined-commands");
+}
+
+#[test]
+#[should_panic(expected = "violation: ")]
+fn lists_that_are_not_filtered_are_found() {
+    call_every_route("unconfined-lists");
 }
 
 #[test]
