@@ -30,7 +30,9 @@ use rustix::{
 };
 
 use super::{
-    AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome, detect_thin_provisioning,
+    ALIGNMENT, AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome,
+    aligned_buffer::aligned_capacity,
+    detect_thin_provisioning,
     direct_io::DirectIo,
     raw_disk_claim::{ClaimedDisk, is_block_device, wait_for_release},
     thread_pool::{IoThreadPool, Job},
@@ -104,7 +106,11 @@ impl FileDevice {
     /// # Errors
     /// `WouldBlock` if another server has it open or a raw disk is otherwise in use; else the operating system's error.
     pub fn open(config: &FileConfig) -> io::Result<Self> {
-        let files = Arc::new(Files::open(config)?);
+        Self::start(Files::open(config)?)
+    }
+
+    fn start(files: Files) -> io::Result<Self> {
+        let files = Arc::new(files);
         let start = |name: &str, threads| {
             let files = Arc::clone(&files);
             IoThreadPool::start(name, threads, move |(op, done): Job| done(files.execute(op)))
@@ -347,7 +353,8 @@ impl Files {
         {
             return Ok(bytes);
         }
-        read_cached(file, at, length)
+        // The cache fails a whole folio, of up to 2 MiB, for one bad sector. Only a direct read spares the neighbours.
+        read_cached(file, at, length).or_else(|error| read_direct(self.durable(offset), at, length).map_err(|_| error))
     }
 
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
@@ -381,11 +388,25 @@ impl Files {
     }
 
     fn write_durable(&self, offset: u64, data: &AlignedBuffer) -> io::Result<()> {
-        let in_front = offset < self.front_bytes;
         let (_, at) = self.locate(offset, data.len() as u64)?;
-        let file = if in_front { self.durable_front.as_ref() } else { None }.unwrap_or(&self.durable_data);
-        file.write_all_at(data.as_slice(), at)
+        self.durable(offset).write_all_at(data.as_slice(), at)
     }
+
+    /// Returns the descriptor from [`open_durable`] of the file that holds this device offset.
+    fn durable(&self, offset: u64) -> &File {
+        self.durable_front.as_ref().filter(|_| offset < self.front_bytes).unwrap_or(&self.durable_data)
+    }
+}
+
+/// Reads any range through a descriptor for direct IO, which takes only whole blocks.
+fn read_direct(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
+    let skipped = (offset % ALIGNMENT as u64) as usize;
+    let whole = (skipped + length).next_multiple_of(ALIGNMENT);
+    let mut buffer = aligned_capacity(whole);
+    buffer.resize(whole, 0);
+    file.read_exact_at(&mut buffer, offset - skipped as u64)?;
+    buffer.truncate(skipped + length);
+    Ok(buffer.split_off(skipped))
 }
 
 /// Reads into memory that is not cleared first: clearing takes nearly as long as the copy from the page cache.
@@ -444,7 +465,7 @@ pub(super) fn keep_access_time(file: &File) {
 
 /// Opens a descriptor whose writes are durable on return. Also returns whether it uses direct IO.
 fn open_durable(path: &Path) -> io::Result<(File, bool)> {
-    let open = |flags| OpenOptions::new().write(true).custom_flags(flags).open(path);
+    let open = |flags| OpenOptions::new().read(true).write(true).custom_flags(flags).open(path);
     // Use libc's flag, because `OFlags::DSYNC` of rustix 1.1 is really the slower O_SYNC.
     match open(libc::O_DSYNC | libc::O_DIRECT) {
         Ok(file) => Ok((file, true)),
@@ -515,6 +536,34 @@ fn zero_fill(file: &mut File, bytes: u64) -> io::Result<()> {
 mod tests {
     use super::*;
     use crate::device::testing::cached_bytes;
+
+    /// Opens a device on which every read through the page cache fails, as beside a bad sector.
+    fn open_with_failing_cache(config: &FileConfig) -> FileDevice {
+        let write_only = |path| OpenOptions::new().write(true).open(path).unwrap();
+        let (data, front) = (write_only(&config.path), config.journal_path.as_ref().map(write_only));
+        FileDevice::start(Files { data, front, ..Files::open(config).unwrap() }).unwrap()
+    }
+
+    #[test]
+    fn a_read_that_fails_in_the_page_cache_is_repeated_on_the_disk() {
+        const FRONT: usize = 1 << 20;
+        let directory = tempfile::tempdir().unwrap();
+        let config = FileConfig::default_layout(&directory.path().join("device"));
+        drop(FileDevice::create(&config, FRONT as u64, 8 << 20, false).unwrap());
+        let device = open_with_failing_cache(&config);
+        let content: Bytes = (0..2 * FRONT).map(|at| (at % 251) as u8).collect();
+        for start in [0, FRONT] {
+            // Small enough to stay dirty in the cache.
+            let data = vec![content.slice(start..start + 3 * ALIGNMENT)];
+            device.run_now(Op::Write { offset: start as u64, data }).unwrap();
+            for (skipped, length) in [(0, ALIGNMENT), (ALIGNMENT, 2 * ALIGNMENT), (7, 1), (ALIGNMENT - 1, 2)] {
+                let offset = start + skipped;
+                let outcome = device.run_now(Op::Read { offset: offset as u64, length });
+                let is_right = matches!(outcome, Ok(Done::Read(bytes)) if bytes == content[offset..][..length]);
+                assert!(is_right, "{length} bytes at {offset}");
+            }
+        }
+    }
 
     /// O_SYNC is O_DSYNC plus one bit, which would make each journal write wait for the inode's timestamps as well.
     #[test]

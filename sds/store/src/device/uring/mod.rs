@@ -69,11 +69,13 @@ impl UringDevice {
     }
 
     /// Ends an operation. One that the ring itself has failed, or has cut short, is repeated with a plain system call,
-    /// which either succeeds or returns the real error.
+    /// which either succeeds or returns the real error. So is a read that failed in the page cache, where the bad sector
+    /// may be a neighbour's.
     fn finish(&self, job: Job, result: io::Result<usize>, finished: &mut Vec<FinishedRead>) {
         match job {
-            Job::Read(Read { offset, length, owner, .. }, buffer) => {
-                match (owner, outcome(OpKind::Read, offset, length, result)) {
+            Job::Read(Read { offset, length, is_direct, owner, .. }, buffer) => {
+                let outcome = outcome(OpKind::Read, offset, length, result);
+                match (owner, outcome.filter(|outcome| is_direct || outcome.is_ok())) {
                     (Owner::Tag(tag), outcome) => {
                         let data = self.state().buffers.share(buffer);
                         finished.push((tag, outcome.map(|outcome| outcome.map(|()| data))));

@@ -126,18 +126,22 @@ async fn a_short_read_fails() {
 }
 
 #[tokio::test]
-async fn a_read_is_retried_after_a_uring_error_but_not_after_a_disk_error() {
+async fn a_read_is_retried_unless_the_disk_has_failed_it_directly() {
     if kernel_refuses() {
         return;
     }
     let (_directory, _, threads) = files();
     let device = UringDevice::new(threads).unwrap();
     let error = |number| Err(io::Error::from_raw_os_error(number));
-    for (result, succeeds) in
-        [(Ok(0), true), (error(libc::ECANCELED), true), (error(libc::EINVAL), true), (error(libc::EIO), false)]
-    {
+    for (result, is_direct, succeeds) in [
+        (Ok(0), true, true),
+        (error(libc::ECANCELED), true, true),
+        (error(libc::EINVAL), true, true),
+        (error(libc::EIO), false, true),
+        (error(libc::EIO), true, false),
+    ] {
         let (done, outcome) = completion();
-        device.finish(Job::Read(first_byte(done), BytesMut::new()), result, &mut Vec::new());
+        device.finish(Job::Read(Read { is_direct, ..first_byte(done) }, BytesMut::new()), result, &mut Vec::new());
         match outcome.await.unwrap().0 {
             Ok(done) => assert!(succeeds && matches!(done, Done::Read(bytes) if bytes[..] == [0])),
             Err(error) => assert!(!succeeds, "{error}"),
