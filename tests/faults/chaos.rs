@@ -20,7 +20,8 @@ use pflex_jepsen::{
         nemeses::{self, Nemesis, NemesisKind, Round},
         report, workloads,
     },
-    cluster::{Cluster, ClusterError, Process, Role},
+    cluster::{Cluster, ClusterError, Features, Process, Role},
+    raw_disk,
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -144,15 +145,20 @@ fn a_status_that_trusts_open_ports_is_caught() {
     }
 }
 
+/// The disks are simulated, because a fast real one empties even an unbounded queue before a replica is overdue.
 #[test]
 #[ignore = "needs the whole machine; run by `make chaos-variants`"]
 fn saturation_passes_only_with_flow_control() {
+    if pflex_testing::skip_for(raw_disk::unavailable()) {
+        return;
+    }
     let problems = |bug: &str| {
         let scratch = scratch();
         let options = Options {
             workloads: workloads::ALL.into_iter().filter(|kind| kind.name == workloads::SATURATION).collect(),
             environment: ["PLANTED_SDC_BUG", "PLANTED_SDS_BUG"].map(|name| (name.to_owned(), bug.to_owned())).into(),
             time: Duration::from_secs(20),
+            features: Features { raw: true, ..Features::default() },
             ..options(&scratch)
         };
         run(&options).problems()
@@ -366,7 +372,7 @@ fn options(scratch: &TempDir) -> Options {
         mdms: 3,
         workloads: Vec::new(),
         nemeses: Vec::new(),
-        features: Default::default(),
+        features: Features::default(),
         otlp: None,
         environment: Vec::new(),
         parameters: Default::default(),
