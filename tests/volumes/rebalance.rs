@@ -51,7 +51,8 @@ fn adding_and_draining_servers_never_degrades_a_pg() {
         cluster.expect(0, "sds drain sds1 --wait --timeout 120s");
         wait_for_json(&cluster, "sds show sds1", |row| number(row, "pgs_in_sync") == 0 && row["draining"] == true);
         cluster.expect(0, "sds remove sds1 --yes");
-        // Draining a device moves some of its replicas to the other device of the same server.
+        // With only two servers left, a drained device's replicas must all go to the other device of its server.
+        cluster.expect(0, "sds drain sds3 --wait --timeout 120s");
         let rows = cluster.json("device list --sds sds2 -o json");
         let (device, sibling) = (number(&rows[0], "id"), number(&rows[1], "id"));
         let before = cluster.json("pg list -o json");
