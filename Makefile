@@ -266,7 +266,7 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(if $(filter 1,$(RAW)),--raw) \
 	  $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
 
-# The inner runs inherit PFLEX, so they do not build it.
+# The inner runs inherit PFLEX, so they do not build it. The last test needs root too, and CI=true forbids it to skip.
 chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools, raw disks (root)
 	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none ARGS=--hosts
 	@$(MAKE) chaos NEMESIS=overlap
@@ -282,7 +282,7 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos ERASURE=2+2 COMPRESSION=zstd WRITEBACK=1 WORKLOAD=cold NEMESIS=kill-all,power-cut,overlap
 	@$(MAKE) chaos RAW=1 WORKLOAD=registers,lifecycle
 	@$(MAKE) chaos RAW=1 ERASURE=2+1 WORKLOAD=registers,lifecycle
-	@cargo test --locked --workspace --test data_path -- --ignored saturation
+	@cargo test --locked --workspace --test data_path --config "target.'cfg(unix)'.runner='$(SUDO) env CI=true'" -- --ignored saturation
 
 test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine
 	@PFLEX_SIM_RUNS=1024 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_cut_between_five_hosts
