@@ -3,7 +3,8 @@
 
 /// Each earlier release and the newest Raft command version that it applies, oldest first. A release is added here when
 /// the workspace's version is raised past it.
-const EARLIER: [(&str, u32); 5] = [("0.1.0", 7), ("0.2.0", 8), ("0.3.0", 8), ("0.4.0", 9), ("0.5.0", 10)];
+const EARLIER: [(&str, u32); 6] =
+    [("0.1.0", 7), ("0.2.0", 8), ("0.3.0", 8), ("0.4.0", 9), ("0.5.0", 10), ("0.6.0", 11)];
 
 /// The state records the highest command version that it has applied only above this one. Older members would not
 /// record it, and all members must have the same rows.
