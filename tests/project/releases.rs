@@ -61,8 +61,13 @@ fn upgrades_from_the_last_release_without_self_contained_devices() {
 }
 
 #[test]
-fn upgrades_from_the_last_release() {
+fn upgrades_from_the_last_release_without_projects() {
     check_upgrade("506f2963", 4_171, "ada\n", "0.5.0");
+}
+
+#[test]
+fn upgrades_from_the_last_release() {
+    check_upgrade("c3f46c6a", 4_111, "ada\n", "0.6.0");
 }
 
 #[test]
@@ -71,8 +76,13 @@ fn opens_the_first_coded_pool() {
 }
 
 #[test]
-fn opens_a_coded_pool_of_the_last_release() {
+fn opens_a_coded_pool_of_the_first_release_with_them() {
     check_coded_pool("506f2963", 4_141);
+}
+
+#[test]
+fn opens_a_coded_pool_of_the_last_release() {
+    check_coded_pool("c3f46c6a", 4_081);
 }
 
 /// Superblock 4, and the rows of coded blocks and of shards. `scripts/test/released-coded-sample.sh` wrote them.

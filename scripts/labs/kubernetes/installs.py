@@ -19,7 +19,7 @@ from kubernetes.lab import OUTSIDE_ADDRESS, until
 from kubernetes.release import CHART, IMAGE, SMALL, Release
 from kubernetes.workload import Pod, claim
 
-PREVIOUS_COMMIT = "506f2963"
+PREVIOUS_COMMIT = "c3f46c6a"
 # How long to watch for something that must not happen. The operator acts within a few seconds.
 WATCH_SECONDS = 20
 
