@@ -210,12 +210,6 @@ fn record(row: ProjectRow) -> Record {
         .detail("bandwidth_limit_bytes", "BANDWIDTH", limit(project.bandwidth_limit).map(Value::Bytes))
 }
 
-/// Fails on MDMs that would ignore a request's project, and so grant the whole cluster.
-// Expires after 0.6: MDMs of 0.5.0 have no projects.
-pub(crate) async fn require_support(session: &Session) -> Result<(), Failure> {
-    rows(session, list_all(Freshness::Linearizable)).await.map(drop)
-}
-
 /// The project of an object, for its record; null if it has none.
 pub(crate) fn cell(project: &str) -> Value {
     Some(project.to_owned()).filter(|project| !project.is_empty()).into()

@@ -88,9 +88,7 @@ pub(super) fn describe(status: &ClusterStatus) -> String {
     match voters {
         0 | 1 => format!("1 MDM votes{spares}: the cluster needs three hosts to survive the failure of one"),
         _ => {
-            let up = members.iter().filter(|member| is_voter(member) && is_up(member)).count();
-            // Expires after 0.6: a leader of 0.5.0 does not report how many failures its quorum survives.
-            let failures = status.failures_survived.map_or(up.saturating_sub(voters / 2 + 1), |count| count as usize);
+            let failures = status.failures_survived.unwrap_or(0);
             format!("{voters} MDMs vote{spares}: the quorum survives the failure of {failures}")
         }
     }

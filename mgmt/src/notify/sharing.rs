@@ -153,15 +153,7 @@ impl Sharing {
         }
         let AlertExchangeReply { shared, sends, recorded } = match reply {
             Ok(reply) => reply,
-            Err(error) => {
-                // Expires after 0.6: its MDMs have the service. After their upgrade, one console's change must not erase
-                // another's.
-                let is_old = matches!(&error, MdmError::Refused(it) if it.code() == tonic::Code::Unimplemented);
-                for (channel, ..) in own.iter().filter(|(.., sharing)| is_old && sharing == CHANGED) {
-                    self.notifier.store.put_setting(sharing_key(*channel), String::new()).await?;
-                }
-                return Ok(Err(error));
-            }
+            Err(error) => return Ok(Err(error)),
         };
         self.assign(|channel| sends.iter().any(|name| name == channel));
         let Some(shared) = shared else { return Ok(Ok(false)) };

@@ -11,7 +11,6 @@ use crate::{
     cli::{
         CommandEnv,
         help::name_completion::NameKind,
-        project,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
@@ -71,9 +70,6 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, role, valid, shared, project, if_not_exists } => {
             if if_not_exists && let Some(key) = rows(&session, fresh).await?.iter().find(|key| key.name == name) {
                 return env.print(&Document::One(record(key)));
-            }
-            if shared || project.is_some() {
-                project::require_support(&session).await?;
             }
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));
             let request = CreateKeyRequest {

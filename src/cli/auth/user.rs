@@ -11,7 +11,6 @@ use crate::{
     cli::{
         CommandEnv,
         help::name_completion::NameKind,
-        project,
         shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
     },
     confirm::{ConfirmArgs, run_confirmed},
@@ -112,9 +111,6 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, role, project, password, if_not_exists } => {
             let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
             if !exists {
-                if project.is_some() {
-                    project::require_support(&session).await?;
-                }
                 let password = password.read_new(&name)?;
                 let role = role.to_proto().into();
                 let request = CreateUserRequest {
@@ -142,9 +138,6 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             if role.is_none() && disabled.is_none() && project.is_none() {
                 return Err(Failure::new(Exit::Usage, "nothing to change for this user")
                     .remedy("give --role, --project or --disabled"));
-            }
-            if project.is_some() {
-                project::require_support(&session).await?;
             }
             let changes = [
                 role.map(|role| UserChange::Role(role.to_proto())),

@@ -14,7 +14,7 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{help::name_completion::NameKind, project, shared::watch_and_stale_flags::ViewArgs},
+    cli::{help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs},
     confirm::{ConfirmArgs, run_confirmed},
     daemon::Certificates,
     error::{Exit, Failure},
@@ -106,9 +106,6 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
         Verb::Create { role, ttl, name, domain, fault_set, project, replace, if_not_exists } => {
-            if project.is_some() {
-                project::require_support(&session).await?;
-            }
             let name = name.unwrap_or_default();
             let is_match = |token: &&JoinTokenRow| {
                 token.kind() == role.kind() && token.name == name && token.used_by.is_empty() && token.valid_ms > 0

@@ -100,7 +100,6 @@ impl Addition {
 
     /// The caller holds the installation's lock.
     pub(super) async fn apply(self, server: &LocalServer, timeout: Duration) -> Result<(), Failure> {
-        let before = server.stats().await.unwrap_or_default();
         // Read now, because the server may take a moved disk over at any moment.
         let owners: Vec<_> = self.0.iter().map(|(path, _)| device_on(path).map(|device| device.sds.0)).collect();
         for (path, entry) in &self.0 {
@@ -130,7 +129,7 @@ impl Addition {
         }
         let reload = server.reload().await?;
         for ((path, mut entry), owner) in self.0.into_iter().zip(owners) {
-            let id = wait_until_in_service(server, (&path, owner), (&before, reload), deadline).await?;
+            let id = wait_until_in_service(server, (&path, owner), reload, deadline).await?;
             // Another blank disk may later get this path, and must not be formatted.
             if is_disk(&path) && entry.remove(MAY_FORMAT).is_some() {
                 server.set_entry(&path, Some(entry))?;
@@ -145,7 +144,7 @@ impl Addition {
 async fn wait_until_in_service(
     server: &LocalServer,
     (path, owner): (&Path, Option<u32>),
-    (before, reload): (&SdsStats, Reload),
+    reload: Reload,
     deadline: Instant,
 ) -> Result<u32, Failure> {
     let failed = |exit, why: &str| {
@@ -155,12 +154,12 @@ async fn wait_until_in_service(
     };
     let mut said = String::new();
     loop {
-        // An old failure or refusal stays during the reload. A server that cannot tell its end is judged by changes.
+        // An old failure or refusal stays during the reload.
         let is_final = server.has_finished(reload).await;
         let (stats, device) = (server.stats().await.unwrap_or_default(), device_on(path));
         let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
         match (refusal(&stats, path), open) {
-            (None, Some(open)) if open.failed && is_final.unwrap_or_else(|| !has_failed(before, open.device_id)) => {
+            (None, Some(open)) if open.failed && is_final => {
                 return Err(failed(Exit::Failed, &open.why));
             }
             (None, Some(open)) if open.failed => said.clone_from(&open.why),
@@ -169,10 +168,10 @@ async fn wait_until_in_service(
             (Some(why), _) => {
                 // A moved disk is refused until the MDMs hand it over.
                 let is_moved = owner.is_some_and(|owner| owner != stats.sds_id);
-                if !is_moved && is_final.unwrap_or_else(|| refusal(before, path) != Some(why)) {
+                if !is_moved && is_final {
                     return Err(failed(Exit::Conflict, why));
                 }
-                if said != why && is_final != Some(false) {
+                if said != why && is_final {
                     eprintln!("waiting: {why}");
                     why.clone_into(&mut said);
                 }
@@ -183,10 +182,6 @@ async fn wait_until_in_service(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn has_failed(stats: &SdsStats, id: u32) -> bool {
-    stats.devices.iter().any(|device| device.device_id == id && device.failed)
 }
 
 pub(super) fn refusal<'a>(stats: &'a SdsStats, path: &Path) -> Option<&'a str> {

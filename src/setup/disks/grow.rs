@@ -61,8 +61,7 @@ pub(in crate::setup) fn grow(GrowArgs { disks, device_size, dir }: GrowArgs, opt
 
 async fn reload(server: &LocalServer, timeout: Duration) -> Result<(), Failure> {
     let (reload, deadline) = (server.reload().await?, Instant::now() + timeout);
-    let too_old = || Failure::new(Exit::Conflict, "the server runs an older release").remedy("restart it first");
-    while !server.has_finished(reload).await.ok_or_else(too_old)? {
+    while !server.has_finished(reload).await {
         if Instant::now() > deadline {
             let why = format!("the server has not finished after {}", format_duration(timeout));
             return Err(Failure::new(Exit::TimedOut, why).remedy(server.installation.see_log(Role::Sds)));

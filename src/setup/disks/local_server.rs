@@ -35,7 +35,7 @@ pub(super) struct LocalServer {
 
 /// A reload that was requested, as the number of those that the server had finished before.
 #[derive(Clone, Copy)]
-pub(super) struct Reload(Option<u64>);
+pub(super) struct Reload(u64);
 
 impl LocalServer {
     pub(super) fn find(dir: DirArg) -> Result<Self, Failure> {
@@ -132,15 +132,14 @@ impl LocalServer {
 
     /// Has the running server reread its configuration.
     pub(super) async fn reload(&self) -> Result<Reload, Failure> {
-        let before = self.reloads().await;
+        let silent = || Failure::new(Exit::TimedOut, "the server does not answer");
+        let before = self.reloads().await.ok_or_else(|| silent().remedy(self.installation.see_log(Role::Sds)))?;
         self.installation.reload_server().map(|()| Reload(before))
     }
 
-    /// Whether [`Self::stats`] shows the outcome of a reload from now on. `None` if the server is too old to tell.
-    pub(super) async fn has_finished(&self, Reload(before): Reload) -> Option<bool> {
-        // Expires after 0.6: a server of 0.5.0 does not count its reloads.
-        let before = before?;
-        Some(self.reloads().await.is_some_and(|now| now != before))
+    /// Whether [`Self::stats`] shows the outcome of a reload from now on.
+    pub(super) async fn has_finished(&self, Reload(before): Reload) -> bool {
+        self.reloads().await.is_some_and(|now| now != before)
     }
 
     async fn reloads(&self) -> Option<u64> {

@@ -118,10 +118,6 @@ pub async fn register_unless(
             async move { DiscoveryClient::new(connection).register(request).await }
         };
         let why = match client.write(ATTEMPT_TIMEOUT, call).await {
-            // Expires after 0.6: a leader of 0.5.0 ignores the networks.
-            Ok(reply) if !request.networks.is_empty() && !reply.knows_networks => {
-                "the MDM leader's release has only one network; upgrade it, or remove `networks`".to_owned()
-            }
             Ok(reply) if reply.cluster_generation >= generation.0 => return accept(client, cluster, reply).await,
             Ok(reply) => older_generation_message(reply.cluster_generation, generation),
             Err(error) if error.reason().is_some_and(|reason| final_reasons.contains(&reason)) => {

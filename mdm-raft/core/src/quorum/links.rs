@@ -34,8 +34,7 @@ pub struct ProbeReport {
 #[derive(Clone, Debug)]
 pub enum ProbeResult {
     Failed,
-    // Expires after 0.6: a member of 0.5.0 answers without a report.
-    Answered(Option<ProbeReport>),
+    Answered(ProbeReport),
 }
 
 /// The results of one member's probes.
@@ -60,7 +59,7 @@ impl ProbeResult {
 
     const fn report(&self) -> Option<&ProbeReport> {
         match self {
-            Self::Answered(report) => report.as_ref(),
+            Self::Answered(report) => Some(report),
             Self::Failed => None,
         }
     }
@@ -110,10 +109,10 @@ impl Links {
             .collect()
     }
 
-    /// Whether the probes have shown that the link works or that it is cut, as far as its ends can report that.
+    /// Whether the probes have shown that the link works or that it is cut.
     pub fn is_known(&self, me: MdmId, a: MdmId, b: MdmId) -> bool {
         let reaches = |from: MdmId, to: MdmId| match self.0.get(&from).map(|streak| &streak.last) {
-            Some(ProbeResult::Answered(report)) => report.as_ref().is_none_or(|report| report.reached.contains(&to)),
+            Some(ProbeResult::Answered(report)) => report.reached.contains(&to),
             Some(ProbeResult::Failed) | None => from == me,
         };
         a == b || (reaches(a, b) && reaches(b, a)) || self.cut(me).contains(&link(a, b))
@@ -137,7 +136,7 @@ mod tests {
             });
             for (from, links) in IDS.into_iter().zip(&mut members) {
                 let probe = |(to, report): (MdmId, ProbeReport)| match works(*second, [from.get(), to.get()]) {
-                    true => (to, ProbeResult::Answered(Some(report))),
+                    true => (to, ProbeResult::Answered(report)),
                     false => (to, ProbeResult::Failed),
                 };
                 let others = IDS.into_iter().zip(reports.clone()).filter(|(to, _)| *to != from);

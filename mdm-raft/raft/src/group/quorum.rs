@@ -9,7 +9,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use openraft::network::RaftNetworkFactory as _;
 use pflex_common::clock::wall_ms;
 use pflex_mdm_core::quorum::{
     LogPosition, MAX_SILENCE, Member, MemberRole, MemberState, Quorum, SLOW_SYNC, stability::Stability,
@@ -17,11 +16,7 @@ use pflex_mdm_core::quorum::{
 use pflex_proto::ids::MdmId;
 
 use super::{Group, MemberStatus};
-use crate::{
-    network::{PeerFactory, removal::RemovalNotice},
-    openraft_types::{LogId, MdmNode},
-    watch::pick,
-};
+use crate::openraft_types::LogId;
 
 /// A member that stores none of its missing entries for this long is stalled.
 const MAX_STALL: Duration = Duration::from_secs(5);
@@ -175,15 +170,6 @@ impl Group {
             receiver.await.ok()?
         };
         tokio::time::timeout(LAST_LOG_TIMEOUT, ask).await.ok().flatten().or_else(|| self.status().applied).map(position)
-    }
-
-    /// Asks another member for the end of its log on its Raft port.
-    // Expires after 0.6: a member of 0.5.0 tells it nowhere else.
-    pub async fn last_log_position_of(&self, id: MdmId, node: &MdmNode) -> Option<LogPosition> {
-        let faults = self.0.config.fault_injector.clone();
-        let mut peers = PeerFactory::new(self.0.identity, faults, RemovalNotice::default(), self.tls());
-        let vote = pick(&self.0.raft.server_metrics(), |seen| seen.vote);
-        peers.new_client(id, node).await.check_leader(&vote, LAST_LOG_TIMEOUT).await.ok()?.last_log.map(position)
     }
 
     /// On the leader: waits briefly until `needed` of `ids` have acknowledged a message sent after this call and keep

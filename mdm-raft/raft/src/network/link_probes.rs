@@ -11,7 +11,7 @@ use openraft::{RPCTypes, Raft, network::RaftNetworkFactory as _};
 use pflex_mdm_core::quorum::links::{Links, ProbeReport, ProbeResult};
 use pflex_proto::ids::MdmId;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Response};
+use tonic::Response;
 
 use super::{
     PeerFactory,
@@ -101,9 +101,7 @@ async fn probe(peer: &Peer) -> ProbeResult {
     // Errors are converted here, because `call` would log a refusal every second.
     let call = |mut client: Client| async move {
         Ok(Response::new(match client.probe(ends).await {
-            Ok(reply) => ProbeResult::Answered(Some(report(reply.into_inner()))),
-            // Expires after 0.6: a member of 0.5.0 has no `Probe`.
-            Err(status) if status.code() == Code::Unimplemented => ProbeResult::Answered(None),
+            Ok(reply) => ProbeResult::Answered(report(reply.into_inner())),
             Err(_) => ProbeResult::Failed,
         }))
     };

@@ -70,12 +70,10 @@ impl Relay {
         request.extensions_mut().clear();
         request.headers_mut().remove(UNREACHABLE);
         request.headers_mut().insert(RELAYED_FOR, caller);
-        let response = channel.oneshot(request).await.map_err(|error| {
+        channel.oneshot(request).await.map_err(|error| {
             let what = format!("cannot relay the request to MDM {leader} ({error}); it may still have taken effect");
             grpc_error_status::status(Reason::UnknownOutcome, what)
-        })?;
-        // Expires after 0.6: a leader of 0.5.0 takes no relayed calls.
-        if response.headers().contains_key(RELAYED) { Ok(response) } else { Err(self.api.not_leader()) }
+        })
     }
 
     fn channel_to(&self, leader: MdmId) -> Option<Channel> {

@@ -67,11 +67,6 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         // Registering this MDM twice is harmless, so the retries need no exactly-once session.
         loop {
             match client.call(timeouts, rpc::Discovery::register, &register).await {
-                // Expires after 0.6: a leader of 0.5.0 ignores the networks.
-                Ok(reply) if !register.networks.is_empty() && !reply.knows_networks => {
-                    tracing::warn!("the MDM leader's release has only one network; upgrade it, or remove `networks`");
-                    tokio::time::sleep(REPORT_EVERY).await;
-                }
                 Ok(_) => break,
                 Err(error) => tracing::debug!(%error, "cannot register this MDM with the leader yet; retrying"),
             }

@@ -2,10 +2,8 @@
 
 use std::collections::HashSet;
 
-use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{EntityKind, ListRequest, Volume};
-use tonic::Code;
+use pflex_proto::pb::{EntityKind, Volume};
 
 use super::{
     List,
@@ -18,27 +16,15 @@ use crate::{cluster::Caller, login::Viewer, web::App};
 /// A pool's page shows the first few by name of this many volumes, the oldest; a link leads to the full list.
 const MAX_POOL_VOLUMES: u32 = 200;
 
-/// Returns at least the volumes that are mapped to a client.
+/// Returns the volumes that are mapped to a client.
 pub(crate) async fn of_client(caller: &Caller, name: &str) -> Result<Vec<Volume>, MdmError> {
-    match caller.volumes_of(EntityKind::Sdc, name, 0).await {
-        // Expires after 0.6: an MDM of 0.5.0 cannot select volumes, so all are listed.
-        Err(error) if error.code() == Some(Code::Unimplemented) => {
-            Ok(mdm_read!(caller, Admin.list_volumes(ListRequest::default()))?.volumes)
-        }
-        reply => Ok(reply?.volumes),
-    }
+    Ok(caller.volumes_of(EntityKind::Sdc, name, 0).await?.volumes)
 }
 
-/// Returns a sorted table with volumes of a pool, perhaps among others, and the number of those that it omits.
+/// Returns a sorted table with volumes of a pool, and the number of those that it omits.
 pub(crate) async fn of_pool(app: &App, viewer: &Viewer, name: &str) -> Result<(Table, usize), MdmError> {
     let list = List::Volumes;
-    let mut reply = match viewer.caller.volumes_of(EntityKind::Pool, name, MAX_POOL_VOLUMES).await {
-        // Expires after 0.6: an MDM of 0.5.0 cannot select volumes, so all are listed.
-        Err(error) if error.code() == Some(Code::Unimplemented) => {
-            return Ok((list.sorted_table(app, viewer).await?, 0));
-        }
-        reply => reply?,
-    };
+    let mut reply = viewer.caller.volumes_of(EntityKind::Pool, name, MAX_POOL_VOLUMES).await?;
     omit_snapshots(&mut reply.volumes);
     let view = viewer.view(app);
     let poll = view.poll.clone().unwrap_or_default();

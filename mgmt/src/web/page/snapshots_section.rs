@@ -103,17 +103,10 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
     Ok(members)
 }
 
-/// Returns at least the schedules of `volume`'s tree.
+/// Returns the schedules of `volume`'s tree.
 async fn schedules(volume: &Volume, viewer: &Viewer) -> Result<Vec<Schedule>, MdmError> {
     let request = ListRequest { stale: false, name: volume.name.clone() };
-    let reply = match mdm_read!(viewer.caller, Snapshots.list_schedules_of_tree(request)) {
-        // Expires after 0.6: an MDM of 0.5.0 can only list all schedules.
-        Err(error) if error.code() == Some(tonic::Code::Unimplemented) => {
-            mdm_read!(viewer.caller, Snapshots.list_schedules(ListRequest::default()))
-        }
-        reply => reply,
-    };
-    Ok(reply?.schedules)
+    Ok(mdm_read!(viewer.caller, Snapshots.list_schedules_of_tree(request))?.schedules)
 }
 
 const fn kind(volume: &Volume, has_parent: bool) -> &'static str {

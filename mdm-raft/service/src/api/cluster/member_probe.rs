@@ -76,7 +76,7 @@ impl Members {
 
     async fn probe_as_follower(&self, mut quorum: Quorum) -> Quorum {
         let others = quorum.members.iter().filter(|member| member.id != quorum.viewer);
-        let asked = join_all(others.map(|member| async { (member.id, self.ask(&quorum, member).await) }));
+        let asked = join_all(others.map(|member| async { (member.id, self.ask(member).await) }));
         let (answers, last_log) = tokio::join!(asked, self.group().last_log_position());
         let answers = BTreeMap::from_iter(answers);
         // The leader's own answer is fresher than what this MDM last heard of its silence.
@@ -104,7 +104,7 @@ impl Members {
         quorum
     }
 
-    async fn ask(&self, quorum: &Quorum, member: &Member) -> Answer {
+    async fn ask(&self, member: &Member) -> Answer {
         let (identity, is_refusing) = tokio::join!(
             self.identity_of(member.id, &member.node, STATUS_TIMEOUT),
             refuses_connections(&member.node, self.group().tls().networks())
@@ -114,16 +114,9 @@ impl Members {
             return if is_proof { Answer::Refused } else { Answer::Silent };
         };
         let silence = Duration::from_millis(identity.quorum_silence_ms.unwrap_or(0));
-        let (leader, last_log) = match identity.leader {
-            Some(leader) => {
-                let last_log = LogPosition { term: identity.last_log_term, index: identity.last_log_index };
-                (Some(MdmId(leader)).filter(|_| leader != 0), Some(last_log))
-            }
-            None if identity.quorum_silence_ms.is_none() => (None, None),
-            // Expires after 0.6: a member of 0.5.0 names no leader, so a short silence stands for the last known one.
-            None if quorum.leader.is_some() => (quorum.leader, None),
-            None => (self.group().status().leader, self.group().last_log_position_of(member.id, &member.node).await),
-        };
+        let leader = identity.leader.filter(|leader| *leader != 0).map(MdmId);
+        let last_log =
+            identity.leader.map(|_| LogPosition { term: identity.last_log_term, index: identity.last_log_index });
         Answer::Given(PeerView { leader, silence, has_had_quorum: identity.has_had_quorum, last_log })
     }
 
