@@ -184,11 +184,6 @@ fn a_forced_detach_and_an_unmap_end_waiting_io() {
 #[test]
 fn a_revocation_that_the_client_missed_fails_the_attachment() {
     let Some(host) = Host::start(crate::kit::OLD_LAYOUT) else { return };
-    let blocks_downgrade = || {
-        let checks = host.run("cluster upgrade-check --to 0.3.0", &[]).stdout;
-        String::from_utf8_lossy(&checks).contains("has used features of format")
-    };
-    assert!(!blocks_downgrade());
     for (revoke, reason) in
         [("volume unmap demo sdc1 --yes", "unmapped"), ("volume map demo sdc1 --access ro", "write access was revoked")]
     {
@@ -205,7 +200,6 @@ fn a_revocation_that_the_client_missed_fails_the_attachment() {
         assert!(failed["reason"].as_str().unwrap().contains(reason), "{failed}");
         assert!(has_block(&open_direct(&host.attach("demo")), 0, 1));
     }
-    assert!(blocks_downgrade());
 }
 
 #[test]

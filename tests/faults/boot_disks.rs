@@ -109,7 +109,7 @@ fn converted_and_added_disks_alone_bring_back_volumes_and_snapshots() {
     cluster.expect(3, "device convert 99 --yes");
     assert!(stderr(&cluster.run("device convert --all", &[])).contains("prevents a downgrade"));
     cluster.expect(0, "device convert --all --dry-run");
-    cluster.expect(0, "cluster upgrade-check --to 0.4.0 --wait");
+    assert!(cluster.expect(4, "cluster upgrade-check --to 0.4.0").contains("no device is self-contained"));
 
     under_io(&cluster, || cluster.expect(0, "device convert --sds sds1 --yes --wait"));
     // The order outlasts the process that should have got it.
@@ -189,7 +189,7 @@ fn a_full_device_is_converted_only_after_space_is_freed() {
         (output.status.code() == Some(4) && stderr(&output).contains("delete data, or add a device")).then_some(())
     });
     cluster.expect(4, "device convert --all --yes");
-    cluster.expect(0, "cluster upgrade-check --to 0.4.0 --wait");
+    assert!(cluster.expect(4, "cluster upgrade-check --to 0.4.0").contains("no device is self-contained"));
     volume.trim(WRITER_RANGE + CHUNKS * MIB, ((filled - CHUNKS) * MIB) as u32).unwrap();
     eventually("it is converted", || {
         cluster.run("device convert --all --yes --wait", &[]).status.success().then_some(())

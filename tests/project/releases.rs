@@ -163,7 +163,11 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         written[3 * MIB..3 * MIB + 4096].fill(0x45);
     }
     let mut disk = start_and_compare("demo", &written);
-    sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
+    eventually("content checks begin, which rules out a downgrade", || {
+        let checks = sample.run(&format!("cluster upgrade-check --to {release}")).stdout;
+        String::from_utf8_lossy(&checks).contains("block checksums that it cannot read").then_some(())
+    });
+    sample.expect(0, "cluster upgrade-check --wait");
 
     sample.expect(0, "snapshot create demo@upgraded");
     sample.expect(0, "volume map demo@upgraded sdc1");
@@ -173,12 +177,8 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
     sample.expect(0, "down --dir DIR");
     start_and_compare("demo", &written);
     start_and_compare("demo@upgraded", &in_snapshot);
-    let format = if release == "0.5.0" { 10 } else { 8 };
-    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains(&format!("features of format {format}")));
+    assert!(sample.expect(4, "cluster upgrade-check --to 0.1.0").contains("features of format 12"));
     assert!(sample.dir.path().join("sds1/data/catalog").exists(), "the upgrade writes the catalog");
-    if release != "0.1.0" {
-        sample.expect(0, &format!("cluster upgrade-check --to {release} --wait"));
-    }
     for store in ["mdm1/data/raft.db", "mdm1/data/state-0000000001", "sds1/data/sds_local.db"] {
         // The first release numbered the daemons' directories from 0, so try both names.
         let candidates = [store.to_owned(), store.replacen('1', "0", 1)].map(|store| sample.dir.path().join(store));
@@ -190,7 +190,7 @@ fn check_upgrade(commit: &str, port_offset: u16, users: &str, release: &str) {
         sample.run("device convert --all --dry-run").status.success().then_some(())
     });
     sample.expect(0, "device convert --all --yes --wait");
-    sample.expect(4, "cluster upgrade-check --to 0.4.0");
+    assert!(sample.expect(4, "cluster upgrade-check --to 0.4.0").contains("cannot open self-contained devices"));
     sample.expect(0, "down --dir DIR");
     let databases =
         fs::read_dir(sample.dir.path()).unwrap().map(|entry| entry.unwrap().path().join("data/sds_local.db"));

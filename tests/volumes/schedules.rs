@@ -95,7 +95,6 @@ fn outages_are_caught_up_and_a_lower_retention_names_what_it_deletes() {
     let _mdm = LateMdm::start(&cluster, &faketime, 6);
     wait_for_snapshots(&cluster, &["demo@release", "demo@s.360"]);
     assert!(!cluster.expect(0, "label list -o json").contains("pflex."));
-    wait_for_json(&cluster, "cluster upgrade-check --to 0.3.0", |_| true);
 }
 
 #[test]
@@ -123,7 +122,6 @@ fn a_calendar_is_checked_shown_and_kept_by_other_changes() {
     refused(&cluster, 2, &format!("{create} --timezone Mars/Olympus"), "Mars/Olympus");
     refused(&cluster, 2, &format!("{create} --every 7m"), "divides a day");
     refused(&cluster, 2, "schedule create s --keep 4 --at 25:00", "time of day");
-    cluster.expect(0, "cluster upgrade-check --to 0.3.0");
     for _ in 0..2 {
         cluster.expect(0, &format!("{create} --timezone Asia/Kolkata --if-not-exists"));
     }

@@ -227,6 +227,7 @@ pub fn full_map(state: &State, revision: Revision) -> pb::ClusterMap {
         sdcs: state.all_sdcs().map(sdc).collect(),
         volumes: state.all_volumes().map(|row| volume_in(state, row)).collect(),
         recovering: state.is_recovering(),
+        content_checks: state.has_content_checks(),
         last_volume_id: last_volume.map(VolumeId::get),
         unaccounted_volumes: unaccounted.unwrap_or_default().iter().map(volume_ids).collect(),
         trees: state.snapshots().all_trees().map(VolumeTree::to_message).collect(),
@@ -253,6 +254,7 @@ pub fn update(revision: Revision, events: &[MapEvent]) -> pb::MapUpdate {
             MapChange::Removed(object) => update.removed.extend(removed(*object)),
             MapChange::Projects(all) => update.projects = Some(pb::ProjectList { projects: all.clone() }),
             MapChange::RecoveryEnded => update.recovery_ended = true,
+            MapChange::ContentChecksBegan => update.content_checks_began = true,
             // Metadata was recovered from a server's catalog. No update is needed: the map feed makes its watchers
             // fetch the full map again.
             MapChange::CatalogAdopted => {}

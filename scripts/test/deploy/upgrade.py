@@ -79,7 +79,8 @@ def test(lab):
         assert re.search("quorum +blocks", said) and re.search("processes +blocks", said), said
         start_old(third, "mdm")
         start_old(third, "sds")
-        for version, order in ((cluster.new, [first, second, third, app]), (cluster.old, [app, third, second, first])):
+        # The way back is open only while one MDM or server has not been upgraded.
+        for version, order in ((cluster.new, [first, second, app]), (cluster.old, [app, second, first])):
             for host in order:
                 cluster.switch(host, version, load)
             # The other release must read a Raft snapshot of this one, too.
@@ -93,7 +94,7 @@ def test(lab):
         else:
             eventually(lambda: first.run("pflex snapshot create db@mixed"), 30)
             cluster.switch(third, cluster.new, load)
-            cluster.switch(first, cluster.old, load)
+        eventually(lambda: first.run(f"(pflex cluster upgrade-check --to {cluster.old} || true) | grep 'block checksums'"))
         load.goes_on()
         first.run("pflex pool scrub default --wait --timeout 5m")
 
@@ -105,6 +106,5 @@ def snapshots_close_the_way_back(cluster, load):
     assert "older build" in first.run("pflex snapshot create db@early", 4), "a member that is down was overlooked"
     start_old(third, "mdm")
     cluster.switch(third, cluster.new, load)
-    first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait")
     eventually(lambda: first.run("pflex snapshot create db@upgraded"), 30)
     assert re.search("formats +blocks", first.run(f"pflex cluster upgrade-check --to {cluster.old} --wait", 4))

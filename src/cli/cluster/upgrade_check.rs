@@ -9,7 +9,10 @@ use std::{
 
 use pflex_admin::{mdm_read, probe};
 use pflex_common::display::names::format_names;
-use pflex_mdm_core::command::releases::{LAST_UNRECORDED_VERSION, command_version_of};
+use pflex_mdm_core::command::{
+    CONTENT_CHECKS_VERSION,
+    releases::{LAST_UNRECORDED_VERSION, command_version_of},
+};
 use pflex_proto::{
     health::Code,
     pb::{ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, PoolRow, SdsRow},
@@ -139,11 +142,19 @@ fn check_versions(status: &ClusterStatus) -> (CheckOutcome, String) {
 fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String) {
     let (used, Release { name, command_version }) = (status.command_version_used, to);
     if used > *command_version {
-        let why = format!("the cluster has used features of format {used}, and {name} reads up to {command_version}");
+        let mut why =
+            format!("the cluster has used features of format {used}, and {name} reads up to {command_version}");
+        if (*command_version + 1..=used).contains(&CONTENT_CHECKS_VERSION) {
+            why += "; the servers store block checksums that it cannot read";
+        }
         return (CheckOutcome::Incompatible, why);
     }
     let used = used.max(LAST_UNRECORDED_VERSION);
-    (CheckOutcome::Ok, format!("nothing newer than format {used} is stored; {name} reads up to {command_version}"))
+    let mut detail = format!("nothing newer than format {used} is stored; {name} reads up to {command_version}");
+    if used < CONTENT_CHECKS_VERSION {
+        detail += "; a downgrade is possible only until all MDMs and servers run 0.7.0 or later";
+    }
+    (CheckOutcome::Ok, detail)
 }
 
 /// Returns each device of a server, and whether it is self-contained; `None` if that is unknown.

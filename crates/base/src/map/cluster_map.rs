@@ -26,6 +26,8 @@ pub struct ClusterMap {
     pub generation: ClusterGeneration,
     /// A restore of the MDMs from a backup is in progress: no PG is served and no chunk is deleted (safety rule S19).
     pub recovering: bool,
+    /// All MDMs and servers run 0.7.0 or later, so servers may store what earlier releases cannot read. Never unset.
+    pub content_checks: bool,
     /// The names of the cluster's protection domains, by id.
     pub domains: Table<DomainId, String>,
     /// The cluster's storage pools, by id.
@@ -75,6 +77,7 @@ impl ClusterMap {
             volumes: full.volumes,
             trees: full.trees,
             projects: full.projects,
+            content_checks_began: full.content_checks,
             ..pb::MapUpdate::default()
         })?;
         Ok(map)
@@ -122,6 +125,7 @@ impl ClusterMap {
         }
         self.projects = update.projects.map(Arc::new).or(self.projects.take());
         self.recovering &= !update.recovery_ended;
+        self.content_checks |= update.content_checks_began;
         self.revision = revision;
         Ok(())
     }
@@ -326,6 +330,19 @@ mod tests {
         map.apply(pb::MapUpdate { revision: 12, recovery_ended: true, ..Default::default() }).unwrap();
         map.apply(pb::MapUpdate { revision: 13, ..Default::default() }).unwrap();
         assert!(!map.recovering);
+    }
+
+    #[test]
+    fn content_checks_stay_on_and_reach_a_stored_map() {
+        let before = map();
+        let mut map = before.clone();
+        map.apply(pb::MapUpdate { revision: 11, content_checks_began: true, ..Default::default() }).unwrap();
+        map.apply(pb::MapUpdate { revision: 12, ..Default::default() }).unwrap();
+        assert!(ClusterMap::from_full(map.to_full()).unwrap().content_checks);
+        let mut stored = before.clone();
+        assert!(!stored.content_checks);
+        stored.apply(map.update_since(&before)).unwrap();
+        assert!(stored.content_checks);
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as A
 use proto::{nvme_command::Action as Nvme, replication_command::Action as Replication, worker_step::Step};
 
 /// The newest version of the Raft command set that this MDM binary can apply.
-pub const COMMAND_VERSION: u32 = 11;
+pub const COMMAND_VERSION: u32 = 12;
 /// The command version that introduced volumes with several snapshot layers.
 pub const LAYERS_VERSION: u32 = 7;
 /// The command version that introduced user requests for snapshots, restores and shrinking.
@@ -61,6 +61,8 @@ const GRACE_VERSION: u32 = 11;
 pub const PROJECTS_VERSION: u32 = 11;
 /// The Raft command version from which the commit of a received recovery point corrects the point's time.
 pub const POINT_TIME_VERSION: u32 = 11;
+/// The Raft command version that introduced content checks: the new block checksum, and verified replicas.
+pub const CONTENT_CHECKS_VERSION: u32 = 12;
 
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
@@ -72,6 +74,7 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
+            Self::BeginContentChecks(_) => CONTENT_CHECKS_VERSION,
             Self::SetProject(_)
             | Self::DeleteProject(_)
             | Self::AssignProject(_)

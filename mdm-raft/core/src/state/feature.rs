@@ -203,7 +203,7 @@ features! {
         shares: ConfigRow, model::Device, model::Domain, model::FaultSet, model::Mapping, model::Pg, model::Pool,
             model::Sdc, model::Sds, model::Volume, model::VolumeTree;
         calls: audit_mut: Audit, health_mut: Health, nvme_mut: Nvme, pgs_mut: Pgs, projects_mut: Projects,
-            topology_mut: Topology, volumes_mut: Volumes;
+            topology_mut: Topology, verification_mut: Verification, volumes_mut: Volumes;
     }
     /// Replication to other clusters.
     Replications: replications, replications_mut {
@@ -228,6 +228,10 @@ features! {
         updates: Pg;
         calls: erasure_mut: Erasure, health_mut: Health, pgs_mut: Pgs, rebuild_mut: Rebuild, recovery_mut: Recovery,
             volumes_mut: Volumes;
+    }
+    /// Content checks, and the comparison of replicas.
+    Verification: verification, verification_mut {
+        shares: ConfigRow;
     }
     /// Volumes, their mappings and their moves.
     Volumes: volumes, volumes_mut {

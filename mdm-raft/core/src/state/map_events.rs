@@ -44,6 +44,8 @@ pub enum MapChange {
     Removed(ObjectRef),
     /// The recovery after a restore from backup has ended (safety rule S19).
     RecoveryEnded,
+    /// Content checks have begun.
+    ContentChecksBegan,
     /// After a restore, a server's stored cluster map was adopted. That changes which volume ids count as deleted,
     /// which only a full map can convey (safety rule S19).
     CatalogAdopted,
@@ -118,6 +120,10 @@ impl State {
         let recovering = |row: &ConfigRow| matches!(row, ConfigRow::Cluster(cluster) if cluster.recovering);
         if self.config.changes().any(|(_, before, _)| before.is_some_and(recovering)) && !self.is_recovering() {
             changes.push(MapChange::RecoveryEnded);
+        }
+        let lacks_checks = |row: &ConfigRow| matches!(row, ConfigRow::Cluster(cluster) if !cluster.content_checks);
+        if self.config.changes().any(|(_, before, _)| before.is_some_and(lacks_checks)) && self.has_content_checks() {
+            changes.push(MapChange::ContentChecksBegan);
         }
         if self.has_adopted_catalog() {
             changes.push(MapChange::CatalogAdopted);

@@ -260,6 +260,11 @@ impl State {
         self.cluster().is_some_and(|cluster| cluster.recovering)
     }
 
+    /// Whether all MDMs and servers are known to run 0.7.0 or later, for good.
+    pub fn has_content_checks(&self) -> bool {
+        self.cluster().is_some_and(|cluster| cluster.content_checks)
+    }
+
     /// Returns the UUID of the data store that each MDM id belongs to.
     pub fn mdm_stores(&self) -> MdmStores {
         match self.config.get(ConfigKey::MdmStores) {

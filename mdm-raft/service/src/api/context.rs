@@ -322,6 +322,7 @@ impl Api {
     /// every retry is executed, so the command must be idempotent or compare-and-set.
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
         self.check_session_owner(request)?;
+        super::cluster::content_checks::precede(self, &body).await?;
         let (used, mut backoff) = (self.read_local(|state| state.position().command_version_used), QUORUM_ACK_BACKOFF);
         let body = if used < ATTRIBUTES_VERSION { self.in_supported_format(body).await? } else { body };
         if body.since() > used.max(FIRST_VERSION) {

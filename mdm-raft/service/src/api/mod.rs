@@ -97,6 +97,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(snapshot::barrier::run(api.clone()));
     tokio::spawn(snapshot::schedules::run(api.clone()));
     tokio::spawn(cluster::autopilot::run(api.clone()));
+    tokio::spawn(cluster::content_checks::run(api.clone()));
     tokio::spawn(recovery::former_mdms::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
     tokio::spawn(health::events::export(api.clone()));

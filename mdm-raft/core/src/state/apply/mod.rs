@@ -16,6 +16,7 @@ mod replication;
 mod snapshot;
 mod topology;
 mod validate;
+mod verification;
 mod volume;
 mod volume_backup;
 
@@ -248,6 +249,7 @@ impl State {
             Body::NoteDevice(note) => self.health_mut().record_device_faults(context, note),
             Body::StartScrub(start) => self.health_mut().start_scrub(context, start),
             Body::EndScrub(end) => self.health_mut().end_scrub(context, end),
+            Body::BeginContentChecks(_) => self.verification_mut().begin_content_checks(),
             Body::FreezePg(freeze) => self.pgs_mut().freeze_pg(context, freeze),
             Body::PromotePg(promote) => self.pgs_mut().promote_pg(promote),
             Body::UnfreezePg(unfreeze) => self.pgs_mut().unfreeze_pg(unfreeze),

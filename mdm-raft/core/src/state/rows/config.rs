@@ -132,6 +132,7 @@ impl Row for ConfigRow {
                 volumes_unnamed: cluster.volumes_unnamed,
                 revision_of_backup: cluster.revision_of_backup.get(),
                 closed: cluster.requires_authentication,
+                content_checks: cluster.content_checks,
                 catalogs: cluster.catalogs.map(|it| proto::CatalogRecovery {
                     last_server: it.last_server.get(),
                     without_backup: it.without_backup,
@@ -203,6 +204,7 @@ impl Row for ConfigRow {
                     volumes_unnamed: row.volumes_unnamed,
                     revision_of_backup: Revision(row.revision_of_backup),
                     requires_authentication: row.closed,
+                    content_checks: row.content_checks,
                     catalogs: row.catalogs.map(|it| CatalogRecovery {
                         last_server: SdsId(it.last_server),
                         without_backup: it.without_backup,

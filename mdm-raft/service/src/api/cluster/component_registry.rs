@@ -50,6 +50,10 @@ impl Discovery for Api {
         if request.kind() == ComponentKind::Sds {
             // Only the Raft leader receives the servers' heartbeats, which reveal a duplicate server.
             self.await_leader().await?;
+            // Also an introduction, so that the server does not open its devices.
+            if let Some(why) = self.read_local(|state| state.verification().server_refusal(&request.version)) {
+                return Err(grpc_error_status::status(Reason::Precondition, format!("sds {}: {why}", request.name)));
+            }
             self.reject_duplicate_server(&request)?;
         }
         if request.introduce {

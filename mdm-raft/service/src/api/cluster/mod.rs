@@ -2,6 +2,7 @@
 
 pub(super) mod autopilot;
 pub(super) mod component_registry;
+pub(super) mod content_checks;
 pub(super) mod log_filter;
 pub(super) mod loopback;
 mod member_probe;

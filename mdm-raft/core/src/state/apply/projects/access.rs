@@ -46,12 +46,13 @@ impl feature::Projects {
 impl Access<'_> {
     fn check(&self, body: &Body) -> Verdict {
         match body {
-            // The handlers of these decide whose they are, and the last two change nothing of a user's.
+            // The handlers of these decide whose they are, and the last three change nothing of a user's.
             Body::OpenClientSession(_)
             | Body::EndLogins(_)
             | Body::CreateLoginCode(_)
             | Body::ChangeUser(proto::ChangeUser { role: None, disabled: None, project: None, .. })
             | Body::AdoptFormat(_)
+            | Body::BeginContentChecks(_)
             | Body::NoteLayerSupport(_) => Ok(()),
 
             Body::CreateVolume(create) => self.own_or_free(EntityKind::Volume, &create.name),

@@ -179,6 +179,9 @@ impl feature::Topology {
         if let Some(pool) = layered.and_then(|pool| self.pools.get(pool)) {
             return Err(barrier::lacks_layer_support(name, pool));
         }
+        if let Some(what) = self.verification().server_refusal(&registration.version) {
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("sds {name}"), what));
+        }
         self.erasure().check_supports_erasure(name, &registration)?;
         self.check_device_limit(&opened)?;
         self.recovery().check_has_reported(sds, registration.process, opened.iter().filter_map(OpenedDevice::known))?;

@@ -45,6 +45,8 @@ pub struct Cluster {
     pub lineage: Lineage,
     /// The client API requires authentication: a login, or being the owner of the MDM's host.
     pub requires_authentication: bool,
+    /// Servers may store what releases before 0.7.0 cannot read, so those are refused. Never unset.
+    pub content_checks: bool,
 }
 
 impl Cluster {
@@ -62,6 +64,7 @@ impl Cluster {
             catalogs: None,
             lineage: Lineage::default(),
             requires_authentication,
+            content_checks: false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub(super) mod client_reachability;
 pub(super) mod clock_skew;
+pub(super) mod content_checks;
 pub(super) mod scrub;
 pub(super) mod slow_disks;
 pub(super) mod verdicts;

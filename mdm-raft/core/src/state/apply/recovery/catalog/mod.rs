@@ -213,6 +213,9 @@ impl feature::Recovery {
         let pools = self.pools.keys().chain(catalog.pools.iter().map(|pool| PoolId(pool.id))).filter(is_open).collect();
         let adoption = Adoption { catalog, recovering, pools, restores: restores_before(catalog)? };
         self.raise_counters(adoption.restores);
+        if catalog.content_checks {
+            self.verification_mut().set_content_checks();
+        }
         if let Some(list) = catalog.projects.as_ref().filter(|_| recovering) {
             self.projects_mut().adopt(&list.projects);
         }

@@ -1,0 +1,71 @@
+//! The step after which no MDM or server of a release before 0.7.0 may run: servers then store block checksums that
+//! those cannot read.
+
+use crate::{
+    command::{CONTENT_CHECKS_VERSION, ErrorCode, releases::command_version_of},
+    state::{
+        apply::{CommandRejection, Effect, audit::AuditEvent, done, listed},
+        feature,
+        model::{Cluster, Kind, Position, Sds},
+        rows::config::ConfigRow,
+    },
+};
+
+impl feature::Verification {
+    /// Returns the servers that last ran an older release, or have devices and an unknown one, as after a restore.
+    pub fn outdated_servers(&self) -> impl Iterator<Item = &Sds> {
+        self.all_sds().filter(|sds| match &sds.registration {
+            Some(registration) => predates_content_checks(&registration.version),
+            None => self.devices_of(sds.id).next().is_some(),
+        })
+    }
+
+    /// Returns whether the MDM `name` last ran a release with content checks.
+    pub fn is_mdm_upgraded(&self, name: &str) -> bool {
+        let node = self.all_nodes().find(|node| node.component.kind == Kind::Mdm && node.name == name);
+        node.is_some_and(|node| !predates_content_checks(&node.registration.version))
+    }
+
+    /// Returns why a server of `release` may not run, if so.
+    pub fn server_refusal(&self, release: &str) -> Option<String> {
+        (self.has_content_checks() && predates_content_checks(release)).then(|| {
+            format!(
+                "it runs release {release}, which cannot read the block checksums that this cluster stores; run 0.7.0 \
+                 or later on it"
+            )
+        })
+    }
+
+    /// The leader checks the MDMs before it proposes this. A server may have registered since.
+    pub(in crate::state::apply) fn begin_content_checks(&mut self) -> Effect {
+        if !self.has_content_checks() {
+            let outdated: Vec<_> = self.outdated_servers().map(|sds| sds.name.clone()).collect();
+            if !outdated.is_empty() {
+                let what = format!("servers must be upgraded first: {}", listed(&outdated));
+                return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
+            }
+            self.set_content_checks();
+        }
+        done(0_u64)
+    }
+
+    /// Also for a catalog that has them. Its command is older, so the version is recorded here.
+    pub(in crate::state::apply) fn set_content_checks(&mut self) {
+        let Some(cluster) = self.cluster().filter(|cluster| !cluster.content_checks).cloned() else { return };
+        self.put(ConfigRow::Cluster(Cluster { content_checks: true, ..cluster }));
+        let position = self.position();
+        let command_version_used = position.command_version_used.max(CONTENT_CHECKS_VERSION);
+        self.put(ConfigRow::Position(Position { command_version_used, ..position }));
+    }
+
+    /// A cluster without data has not been upgraded, and gets no event.
+    pub(in crate::state::apply) fn begin_content_checks_event(&self) -> Option<AuditEvent> {
+        let what = "all MDMs and servers run 0.7.0 or later, so earlier releases can no longer run";
+        let is_upgrade = self.has_effects() && self.all_pools().any(|pool| pool.used);
+        is_upgrade.then(|| AuditEvent::new("cluster.content-checks", "cluster", what))
+    }
+}
+
+fn predates_content_checks(release: &str) -> bool {
+    command_version_of(release).is_some_and(|version| version < CONTENT_CHECKS_VERSION)
+}

@@ -1,0 +1,3 @@
+//! Content checks, and the comparison of replicas.
+
+mod content_checks;
