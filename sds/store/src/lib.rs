@@ -185,8 +185,7 @@ pub struct Store {
     splits: PoolSplits,
     space: UnitAllocator,
     packed: layers::slot_allocator::SlotAllocator,
-    /// Number of blocks that compaction is reading in order to relocate them.
-    moving: usize,
+    moving: layers::moving::Moving,
     /// The last change that relocated a block.
     last_moved: Option<Ticket>,
     ring: Ring,

@@ -439,6 +439,7 @@ impl Store {
             self.drop_damaged_content(record.chunk);
         }
         let ticket = self.pipeline.next_ticket();
+        self.moving.on_change(&record);
         let record = Arc::new(record);
         self.make_visible(ticket, &record);
         let pg = self.pgs.entry(record.pg).or_default();

@@ -31,6 +31,7 @@ use super::{
         ring::{self, Position, Ring},
         rollback_detection::{ProgressCounters, ProgressRecord},
     },
+    layers::moving::Moving,
     meta::{
         Batch, MetaStore, commit_blocking, device_db::DeviceDb, location::Databases, pg_configs::PersistedConfig,
         witness,
@@ -383,7 +384,7 @@ impl Store {
             splits: splits.clone(),
             space,
             packed,
-            moving: 0,
+            moving: Moving::default(),
             last_moved: None,
             ring: Ring::new(&superblock.geometry, tail, head),
             dirty,

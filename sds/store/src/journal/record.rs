@@ -349,7 +349,7 @@ impl Record {
         self.all_runs().filter(move |run| !(placed && run.is_large())).filter_map(|run| run.data.as_ref())
     }
 
-    fn all_runs(&self) -> impl Iterator<Item = &Run> {
+    pub(crate) fn all_runs(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().chain(self.upper.iter().flat_map(|above| &above.runs).map(|change| &change.run))
     }
 

@@ -60,6 +60,9 @@ pub(crate) struct ExtentRelocation {
     blocks: BlockRange,
     /// The chunk's state when the read began.
     state: ChunkState,
+    /// Where each block was then. The disk's bytes of a block that was in memory are old, even if a checkpoint has
+    /// written it since.
+    sources: Vec<BlockSource>,
     data: Result<Bytes, DeviceError>,
 }
 
@@ -93,7 +96,9 @@ impl Store {
     /// Returns whether the disk has kept up with the blocks of earlier compaction steps.
     pub fn is_ready_to_compact(&self) -> bool {
         let has_few_changes = self.pipeline.stats().pending_changes <= MAX_MOVING as u64;
-        self.moving == 0 && !self.is_reading_ahead() && (has_few_changes || self.oldest_pending() > self.last_moved)
+        self.moving.blocks() == 0
+            && !self.is_reading_ahead()
+            && (has_few_changes || self.oldest_pending() > self.last_moved)
     }
 
     /// Runs one compaction step over the chunk stacks after `after`, costing about as much as a scan of `limit` full
@@ -123,13 +128,16 @@ impl Store {
             }
             last = listed.pop_front();
             let Some(id) = last else { break };
-            if self.moving + moving.len() >= MAX_MOVING || scanned >= limit * UNIT_BLOCKS || !self.read_ahead(id) {
+            if self.moving.blocks() + moving.len() >= MAX_MOVING
+                || scanned >= limit * UNIT_BLOCKS
+                || !self.read_ahead(id)
+            {
                 listed.into_iter().for_each(|id| _ = self.read_ahead(id));
                 last = Some(just_before(id));
                 break;
             }
             let Some(entry) = self.chunks.cache.get(&id) else { continue };
-            let layers = entry.stable.layers.iter().flat_map(|layers| &layers.all);
+            let layers = entry.visible().layers.iter().flat_map(|layers| &layers.all);
             scanned += layers.clone().map(|layer| layer.mappings().len()).sum::<usize>();
             let mappings = layers.flat_map(|layer| layer.mappings().iter().map(|mapping| (layer.number, *mapping)));
             moving.extend(
@@ -147,10 +155,10 @@ impl Store {
     }
 
     fn read_to_move(&mut self, stack: ChunkId, layer: LayerId, mapping: BlockMapping) {
-        let overlay =
-            self.chunks.cache.get(&stack).and_then(|entry| entry.stable.layers.as_ref()).map(|layers| &layers.overlay);
-        self.moving += 1;
-        if let Some(dirty) = overlay.and_then(|overlay| overlay.get(&mapping.slot())) {
+        // The slot lacks pending writes too. A chunk that has left the cache has none.
+        let layers = self.chunks.cache.get(&stack).and_then(|entry| entry.visible().layers.as_ref());
+        self.moving.begin(stack, mapping.range());
+        if let Some(dirty) = layers.and_then(|layers| layers.overlay.get(&mapping.slot())) {
             let data = Ok(dirty.data.clone());
             return self.move_block(Relocation { stack, layer, mapping, data });
         }
@@ -163,14 +171,18 @@ impl Store {
         let Some(entry) = self.chunks.cache.get(&stack) else { return };
         let slots: Vec<_> = entry.stable.extents.iter().copied().flat_map(Extent::slots).collect();
         let (state, mut next) = (entry.state(), 0);
+        let mut moves = Vec::new();
         for extent in slots.chunks(GRANULE_BLOCKS).flat_map(Extent::join) {
             let blocks = BlockRange::new(next, extent.count).expect("the extents make up one chunk");
             next += extent.count;
             if self.packed.is_compacting(extent.first.unit) {
-                self.moving += usize::from(extent.count);
-                let event = move |data| Event::ExtentRead(Box::new(ExtentRelocation { stack, blocks, state, data }));
-                self.read_extent(extent, event);
+                moves.push((extent, blocks, entry.sources(blocks)));
             }
+        }
+        for (extent, blocks, sources) in moves {
+            self.moving.begin(stack, blocks);
+            let relocation = move |data| ExtentRelocation { stack, blocks, state, sources, data };
+            self.read_extent(extent, |data| Event::ExtentRead(Box::new(relocation(data))));
         }
     }
 
@@ -195,13 +207,14 @@ impl Store {
     }
 
     /// Like [`Self::move_block`], for blocks of a scattered layer 0. Those without data move too.
-    pub(crate) fn move_extent(&mut self, ExtentRelocation { stack, blocks, state, data }: ExtentRelocation) {
+    pub(crate) fn move_extent(&mut self, ExtentRelocation { stack, blocks, state, sources, data }: ExtentRelocation) {
+        if !self.moving.end(stack, blocks) {
+            return;
+        }
         let count = usize::from(blocks.count());
-        self.moving -= count;
         let loaded = self.load(stack).ok().and_then(|()| self.chunks.cache.get(&stack));
         let unchanged = loaded.filter(|entry| entry.claimed && entry.state() == state && state.version().is_some());
         let (Some(entry), Ok(read)) = (unchanged, data) else { return };
-        let sources = entry.sources(blocks);
         let mut data = Vec::with_capacity(blocks.bytes());
         for (index, source) in sources.iter().enumerate() {
             match source {
@@ -229,25 +242,24 @@ impl Store {
         record.moved = Some(Box::new(Move { blocks, to: Extent::join(&slots) }));
         #[cfg(test)]
         crate::tests::reach(crate::tests::Path::CompactScattered);
-        match self.submit(record, Lane::Replication) {
-            Ok(ticket) => self.last_moved = Some(ticket),
-            Err(_) => self.free_slots(slots),
-        }
+        self.submit_move(record, slots);
     }
 
     /// Writes a block that compaction has read to a new slot. Skips it if it has changed since or is unreadable; a
     /// scrub repairs unreadable blocks (safety rule S13).
     pub(crate) fn move_block(&mut self, Relocation { stack, layer, mapping, data }: Relocation) {
-        self.moving -= 1;
+        if !self.moving.end(stack, mapping.range()) {
+            return;
+        }
         let loaded = self.load(stack).ok().and_then(|()| self.chunks.cache.get(&stack));
         let Some(entry) = loaded.filter(|entry| matches!(entry.state(), ChunkState::At(_))) else {
             return;
         };
         let block = u16::from(mapping.block);
         let found = entry.visible().layers.as_ref().and_then(|layers| layers.find(layer)?.find(block));
-        let (Some(range), Ok(data)) = (BlockRange::new(block, 1), data) else { return };
-        let run = Run::data(range, data);
-        if found != Some(&mapping) || run.checksums != [mapping.checksum] {
+        let Ok(data) = data else { return };
+        let run = Run::data(mapping.range(), data);
+        if found.map(BlockMapping::slot) != Some(mapping.slot()) || run.checksums != [mapping.checksum] {
             return;
         }
         let mut record = Record::new(Kind::Blocks, entry.pg, stack);
@@ -258,10 +270,18 @@ impl Store {
             slots: vec![slot],
             ..UpperChanges::default()
         }));
-        match self.submit(record, Lane::Replication) {
+        self.submit_move(record, vec![slot]);
+    }
+
+    fn submit_move(&mut self, record: Record, slots: Vec<BlockSlot>) {
+        // A move changes no content, so it must not stop the moves of the same block in other layers.
+        let moving = std::mem::take(&mut self.moving);
+        let submitted = self.submit(record, Lane::Replication);
+        self.moving = moving;
+        match submitted {
             Ok(ticket) => self.last_moved = Some(ticket),
             // The PG is being dropped, or the device is out of service.
-            Err(_) => self.free_slots(vec![slot]),
+            Err(_) => self.free_slots(slots),
         }
     }
 }

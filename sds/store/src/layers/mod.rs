@@ -15,6 +15,7 @@ mod coded;
 pub(super) mod compaction;
 pub(super) mod extent_map;
 mod free_slot_map;
+pub(super) mod moving;
 mod overwrite;
 pub(super) mod plain_usage;
 pub(super) mod queries;
@@ -34,6 +35,7 @@ use super::{
     chunk::{DirtyBlock, Freed, block_of},
     erasure::stripes::{Stripes, coded_in},
     journal::record::{UnitId, UpperChanges},
+    types::BlockRange,
 };
 
 /// A block slot: a 4 KiB position in a packed unit, a 1 MiB extent that holds snapshot layer blocks of many chunks.
@@ -66,6 +68,10 @@ const _: () = assert!(size_of::<BlockMapping>() == 12, "a TiB may have 256 milli
 impl BlockMapping {
     pub(super) const fn slot(&self) -> BlockSlot {
         BlockSlot { unit: self.unit, at: self.at }
+    }
+
+    const fn range(&self) -> BlockRange {
+        BlockRange::new(self.block as u16, 1).expect("a chunk has 256 blocks")
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod basic_operations;
 mod chunk_table_simulation;
+mod compaction;
 mod damage_sweep;
 mod damaged_rows;
 mod erasure;
@@ -191,6 +192,12 @@ fn run(first: u16, count: u16, tag: u32) -> Run {
         return Run::zeros(blocks);
     }
     Run::data(blocks, Bytes::from(tag.to_le_bytes().repeat(blocks.bytes() / 4)))
+}
+
+/// Returns a block that begins with `tag` and ends in its own CRC32C. All such blocks have one CRC32C.
+fn self_checksummed(tag: u32) -> Bytes {
+    let body = tag.to_le_bytes().repeat(BLOCK_SIZE as usize / 4 - 1);
+    [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat().into()
 }
 
 fn write(pg: PgId, chunk: ChunkId, sequence: u64, run: Run) -> OrderedWrite {
