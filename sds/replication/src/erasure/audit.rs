@@ -22,7 +22,7 @@ use super::{
     effect::CodedEffect,
     message::{ShardPage, ShardReply, ShardRequest},
     roster::HolderState,
-    types::{Salvage, StripeKey, StripeRow},
+    types::{StripeKey, StripeRow},
 };
 use crate::{
     backoff::Backoff,
@@ -241,8 +241,8 @@ impl<D: Clone> Coder<D> {
             planted!(DamagedRowIsEmpty => row.in_use.clear());
         }
         let (k, have_all_answered) = (self.roster.scheme.data_shards(), lists.len() == self.roster.holders.len());
-        // The stripes in use of which fewer than k shards were seen, by chunk stack, and their shard stacks.
-        let (mut weak, mut weak_stacks) = (BTreeMap::<ChunkId, Vec<StripeId>>::new(), BTreeSet::new());
+        // The chunk stacks that use a stripe of which fewer than k shards were seen, and their shard stacks.
+        let (mut weak, mut weak_stacks) = (BTreeSet::new(), BTreeSet::new());
         for row in &rows {
             // The holders' lists may predate a young stripe, so they cannot show that the stripe can spare a shard.
             if row.stripes_in_use().any(|header| is_young(header.id())) {
@@ -251,7 +251,7 @@ impl<D: Clone> Coder<D> {
             for header in row.stripes_in_use().filter(|header| !is_young(header.id())) {
                 let found = listed.get(&StripeKey { chunk: row.chunk, id: header.id() });
                 if found.is_none_or(|found| found.positions.len() < k) {
-                    weak.entry(row.chunk).or_default().push(header.id());
+                    weak.insert(row.chunk);
                     weak_stacks.insert(row.shard_stack);
                 }
                 self.check_shards(row.chunk, header, found, verifies);
@@ -259,20 +259,15 @@ impl<D: Clone> Coder<D> {
         }
         planted!(DeleteBesideWeakStripe => weak.clear());
         let rows: BTreeMap<ChunkId, &StripeRow> = rows.iter().map(|row| (row.chunk, row)).collect();
-        for (key, found) in &listed {
+        for key in listed.keys() {
             let is_sealing = is_young(key.id);
             planted!(AuditDeletesYoungStripes => let is_sealing = false);
             if is_sealing || rows.get(&key.chunk).is_some_and(|row| row.may_name(key.id)) {
                 continue;
             }
             // Beside a weak stripe, an orphan may have the only copy of data that was merely resealed (E14).
-            match weak.get(&key.chunk) {
-                None => self.delete_after(scope.base.last, *key),
-                Some(lost) if have_all_answered && found.positions.len() >= k => {
-                    let (chunk, lost, orphan) = (key.chunk, lost.clone(), Arc::clone(&found.header));
-                    scope.emit(CodedEffect::Salvage(Salvage { chunk, lost, orphan }));
-                }
-                Some(_) => {}
+            if !weak.contains(&key.chunk) {
+                self.delete_after(scope.base.last, *key);
             }
         }
         self.discard_damaged(scope, &lists, |stack| have_all_answered || !weak_stacks.contains(&stack));

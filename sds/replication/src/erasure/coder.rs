@@ -159,8 +159,8 @@ impl<D: Clone> Coder<D> {
             CodedEvent::Seal { request, chunk, layer, reason } => {
                 self.seal_layer(scope, request, (chunk, layer), reason, None);
             }
-            CodedEvent::Salvage(request, layer, salvage) => {
-                self.seal_layer(scope, request, (salvage.chunk, layer), SealReason::Age, Some(salvage));
+            CodedEvent::Salvage(request, layer, stripe) => {
+                self.seal_layer(scope, request, (stripe.chunk, layer), SealReason::Age, Some(stripe.id));
             }
             CodedEvent::ReadDone(request, chunk, extent, read) if serves => {
                 let id = scope.base.next_round();

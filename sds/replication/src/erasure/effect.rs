@@ -7,7 +7,7 @@ use pflex_proto::ids::{ChunkId, Epoch, Member};
 
 use super::{
     message::ShardRequest,
-    types::{CodedBlocks, Salvage, StripeKey},
+    types::{CodedBlocks, StripeKey},
 };
 use crate::types::{ChunkRange, Extent, LiveLayer, Round};
 
@@ -59,8 +59,8 @@ pub enum CodedEffect<D> {
     Lost(StripeKey),
     /// Report as critical that a stripe's shards do not decode to the one that its header describes, and reseal it.
     Inconsistent(StripeKey),
-    /// Send `CodedEvent::Salvage` for each layer that names one of the lost stripes. Each audit repeats this.
-    Salvage(Salvage),
+    /// Send `CodedEvent::Salvage` for each layer that names this stripe, of which bad sectors have cost some blocks.
+    Salvage(StripeKey),
 }
 
 /// Whom a holder answers. The driver hands it back as it is.

@@ -8,7 +8,7 @@ use pflex_proto::ids::{ChunkId, LayerId};
 use super::{
     effect::Caller,
     message::ShardReply,
-    types::{CodedBlocks, Salvage, StripeRow},
+    types::{CodedBlocks, StripeKey, StripeRow},
 };
 use crate::types::{Extent, ListCursor, RequestId, Round};
 
@@ -27,8 +27,9 @@ pub enum CodedEvent<D> {
         /// Why it is sealed.
         reason: SealReason,
     },
-    /// Like `Seal`, but takes only the layer's lost blocks that match in the orphan. `Cancelled` means that none does.
-    Salvage(RequestId, LayerId, Salvage),
+    /// Like `Seal`, but takes only the blocks of a lost stripe that it still yields. `Cancelled` means that there is
+    /// none. No other stripe can stand in for it: a matching checksum would not show that its block is the same.
+    Salvage(RequestId, LayerId, StripeKey),
     /// Answers `Effect::Read` instead of `Event::ReadDone` if some of the blocks are coded.
     ReadDone(RequestId, ChunkId, Extent, PartialRead<D>),
     /// Answers `Effect::Merge` instead of `Event::Merged` if an edge block is coded.

@@ -15,7 +15,7 @@ use super::{
     event::{Assembled, PartialRead},
     message::{ShardReply, ShardRequest},
     sources::{Sources, Step, Wanted},
-    types::{Salvage, StripeKey, StripeRow},
+    types::{StripeKey, StripeRow},
 };
 use crate::types::{Extent, PgRejection, RequestId, Round};
 
@@ -217,7 +217,7 @@ impl<D: Clone> Coder<D> {
             return self.end_fetch(scope, id, Err(FetchError::Unavailable));
         };
         if let Goal::Blocks(Layout::Coded, read) = &mut fetch.goal {
-            // The orphan has other data in this block.
+            // A salvage leaves this block lost.
             read.coded.remove(index);
             fetch.stripes.remove(index);
         } else if !sources.widen() {
@@ -252,9 +252,8 @@ impl<D: Clone> Coder<D> {
         if matches!(result, Err(FetchError::Lost)) && !matches!(reader, Reader::Sample) {
             scope.emit(CodedEffect::Lost(key));
             // No shard can be rebuilt across a bad sector. The other blocks regain their redundancy in a new stripe.
-            if let Some(sources) = fetch.stripes.iter().find(|sources| is_rebuild && sources.has_bad_sector()) {
-                let orphan = Arc::clone(&sources.header);
-                scope.emit(CodedEffect::Salvage(Salvage { chunk: key.chunk, lost: vec![key.id], orphan }));
+            if is_rebuild && fetch.stripes.iter().any(Sources::has_bad_sector) {
+                scope.emit(CodedEffect::Salvage(key));
             }
         } else if matches!(result, Err(FetchError::Inconsistent)) {
             scope.emit(CodedEffect::Inconsistent(key));

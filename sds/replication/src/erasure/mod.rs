@@ -32,4 +32,4 @@ pub(super) use coder::{Coder, Scope};
 pub use effect::{Caller, CodedEffect, Layout, Piece};
 pub use event::{Assembled, CodedEvent, EncodedStripe, PartialRead, SealReason};
 pub use message::{ListedStack, ShardError, ShardMessage, ShardPage, ShardReply, ShardRequest};
-pub use types::{CodedBlocks, CodedStatus, Coding, Holder, Salvage, StripeKey, StripeRow};
+pub use types::{CodedBlocks, CodedStatus, Coding, Holder, StripeKey, StripeRow};

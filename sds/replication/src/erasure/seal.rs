@@ -19,7 +19,7 @@ use super::{
     fetch::Reader,
     message::{ShardError, ShardReply, ShardRequest},
     roster::{HolderState, Standing},
-    types::{CodedBlocks, Salvage, StripeKey},
+    types::{CodedBlocks, StripeKey},
 };
 use crate::{
     event::ClientWrite,
@@ -42,7 +42,7 @@ pub(super) struct Seal<D> {
     overwritten: BlockBitmap,
     /// `None` until the stripe is encoded.
     shards: Option<SentShards>,
-    salvage: Option<Salvage>,
+    salvage: Option<StripeId>,
 }
 
 #[derive(Debug)]
@@ -112,7 +112,7 @@ impl<D: Clone> Coder<D> {
         request: RequestId,
         (chunk, layer): (ChunkId, LayerId),
         reason: SealReason,
-        salvage: Option<Salvage>,
+        salvage: Option<StripeId>,
     ) {
         if let Some(refusal) = scope.primary.not_ready(scope.base).or_else(|| scope.base.below_min_in_sync()) {
             return scope.cx.refuse(request, refusal);
@@ -200,8 +200,9 @@ impl<D: Clone> Coder<D> {
                     scope.primary.repair(scope.base, scope.cx, chunk, Extent::CHUNK, Requester::Seal);
                 }
             }
-            (Some(PartialRead { local, coded }), Some(salvage)) => {
-                let read = PartialRead { local, coded: salvage.candidates(&coded) };
+            (Some(PartialRead { local, coded }), Some(lost)) => {
+                let of_stripe = coded.iter().filter(|coded| coded.header().id() == lost);
+                let read = PartialRead { local, coded: of_stripe.flat_map(CodedBlocks::singly).collect() };
                 self.fetch_blocks(scope, (id, Reader::Seal), chunk, Layout::Coded, read);
             }
             (Some(read), None) if read.coded.is_empty() => self.encode(scope, id, read.local),

@@ -88,6 +88,15 @@ impl CodedBlocks {
         extents.reduce(Extent::span).expect("there is at least one block")
     }
 
+    /// Returns each block by itself.
+    pub(super) fn singly(&self) -> impl Iterator<Item = Self> {
+        self.iter().map(|(block, checksum)| Self {
+            header: Arc::clone(&self.header),
+            blocks: BlockBitmap::from_iter([block]),
+            checksums: vec![checksum],
+        })
+    }
+
     /// Returns the blocks that `omitted` lacks, if any are left.
     pub(super) fn without(&self, omitted: BlockBitmap) -> Option<Self> {
         let kept = self.iter().filter(|(block, _)| !omitted.contains(*block)).map(|(_, checksum)| checksum);
@@ -126,30 +135,6 @@ impl StripeRow {
         let is_damaged = self.is_damaged;
         planted!(DamagedRowIsEmpty => let is_damaged = false);
         is_damaged || self.in_use.iter().chain(&self.unused).any(|header| header.id() == id)
-    }
-}
-
-/// An orphan that may have blocks of lost stripes, as when a force-promoted replica has missed a reseal (E14).
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Salvage {
-    /// The chunk stack.
-    pub chunk: ChunkId,
-    /// Its lost stripes.
-    pub lost: Vec<StripeId>,
-    /// The orphan; or the lost stripe itself, if only some of its blocks are lost.
-    pub orphan: Arc<StripeHeader>,
-}
-
-impl Salvage {
-    /// Returns the lost ones of a layer's coded blocks that the orphan has too, each alone and in ascending order.
-    pub(super) fn candidates(&self, layer: &[CodedBlocks]) -> Vec<CodedBlocks> {
-        let lost = layer.iter().filter(|coded| self.lost.contains(&coded.header.id()));
-        let mut blocks: Vec<(u8, u32)> = lost.flat_map(CodedBlocks::iter).collect();
-        blocks.sort_unstable();
-        let in_orphan = |(block, checksum)| {
-            CodedBlocks::new(Arc::clone(&self.orphan), BlockBitmap::from_iter([block]), vec![checksum])
-        };
-        blocks.into_iter().filter_map(in_orphan).collect()
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Outcome, PgRejection, RequestId, Time,
-        erasure::{CodedEvent, Salvage, SealReason, StripeKey},
+        erasure::{CodedEvent, SealReason, StripeKey},
         limits::MAX_SEALS,
     },
     store::{CodedRun, LayerSums, views::Reads},
@@ -55,7 +55,7 @@ pub(crate) struct SealContext<'a> {
 #[derive(Clone, Debug)]
 pub(crate) enum Repair {
     Reseal(StripeKey),
-    Salvage(Salvage),
+    Salvage(StripeKey),
 }
 
 /// The seals of one device.
@@ -92,14 +92,13 @@ struct Seal {
 impl Repair {
     const fn chunk(&self) -> ChunkId {
         match self {
-            Self::Reseal(StripeKey { chunk, .. }) | Self::Salvage(Salvage { chunk, .. }) => *chunk,
+            Self::Reseal(StripeKey { chunk, .. }) | Self::Salvage(StripeKey { chunk, .. }) => *chunk,
         }
     }
 
     fn concerns(&self, id: StripeId) -> bool {
         match self {
-            Self::Reseal(stripe) => stripe.id == id,
-            Self::Salvage(salvage) => salvage.lost.contains(&id),
+            Self::Reseal(stripe) | Self::Salvage(stripe) => stripe.id == id,
         }
     }
 }
@@ -266,7 +265,7 @@ impl Sealer {
         }
         let (request, Seal { chunk, layer, reason, .. }) = (cx.requests.next_id(), &seal);
         let event = match &seal.repair {
-            Some((Repair::Salvage(salvage), _)) => CodedEvent::Salvage(request, *layer, salvage.clone()),
+            Some((Repair::Salvage(salvage), _)) => CodedEvent::Salvage(request, *layer, *salvage),
             Some((Repair::Reseal(_), _)) | None => {
                 CodedEvent::Seal { request, chunk: *chunk, layer: *layer, reason: *reason }
             }

@@ -26,12 +26,7 @@ use super::{
     store::Data,
     world::{MS, SimEvent, World},
 };
-use crate::{
-    Outcome, RequestId,
-    erasure::{Salvage, StripeKey},
-    limits::AUDIT_PAGE_STACKS,
-    testing::bugs::Bug,
-};
+use crate::{Outcome, RequestId, erasure::StripeKey, limits::AUDIT_PAGE_STACKS, testing::bugs::Bug};
 use shards::ShardStore;
 
 /// The number of random seeds simulated by default: about 7 s.
@@ -61,7 +56,7 @@ pub(super) struct CodedPool {
     spoils_parity: bool,
     /// What the primaries have reported, for a scenario to act on.
     inconsistent: Vec<StripeKey>,
-    salvages: Vec<Salvage>,
+    salvages: Vec<StripeKey>,
     /// How many more permits audits and rebuilds get.
     permits: u64,
     /// Resyncs get no permits.

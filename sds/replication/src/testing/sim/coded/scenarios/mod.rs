@@ -79,7 +79,7 @@ scenarios! {
     e18_only_a_seal_for_space_uses_the_reserve: full_holder detects AnySealUsesReserve;
     a_whole_chunk_is_coded_at_once_or_else_replicated: whole_chunks;
     a_damaged_shard_stack_is_discarded_only_when_the_others_suffice: damaged_stack;
-    a_forced_primary_salvages_the_blocks_that_were_only_resealed: salvage;
+    a_forced_primary_takes_no_block_of_an_orphan_for_a_lost_one: salvage;
     a_scrub_rebuilds_bad_shards_and_finds_wrong_parity: scrubs;
     a_moved_position_is_copied_from_its_source: move_with_a_holder_down;
 }
@@ -291,27 +291,23 @@ fn salvage(seed: u64) -> Ended {
     let old = world.seal(chunk(0), SealReason::Age)?;
     world.crash(H, 12_000 * MS);
     world.write(chunk(0), 0, 1)?;
-    world.seal(chunk(0), SealReason::Space)?;
-    let latest = world.try_read(chunk(0))?;
+    let orphan = world.seal(chunk(0), SealReason::Space)?;
     world.wait(1_000)?;
     [A, B].into_iter().for_each(|device| world.crash(device, 20_000 * MS));
     world.pool_mut().expects_loss = true;
     world.wait_until("H is back", |world| world.nodes[&H].up && world.mdm.joiners(PG) == [world.nodes[&H].member()])?;
     ensure(world.force_promotions()?.0 == 1, || "H was not promoted".to_owned())?;
-    world.wait_until("the audit finds the orphan", |world| !world.pool().salvages.is_empty())?;
-    world.wait(10_000)?;
-    let (request, layer, found) = (world.own_request(), world.head(), world.pool().salvages[0].clone());
-    world.step(H, PG, Event::Coded(Box::new(CodedEvent::Salvage(request, layer, found))))?;
+    world.wait(20_000)?;
+    let has_orphan = world.pool().holders.values().any(|holder| holder.shards.contains_key(&orphan));
+    ensure(has_orphan && world.pool().salvages.is_empty(), || "the orphan is deleted or searched".to_owned())?;
+    // Blocks 1 and 2 have the checksums of the lost ones, which does not show that they are the same.
+    let (request, layer) = (world.own_request(), world.head());
+    world.step(H, PG, Event::Coded(Box::new(CodedEvent::Salvage(request, layer, old))))?;
     let outcome = world.outcome(H, request)?;
-    ensure(matches!(outcome, Some(Outcome::Written { .. })), || format!("the salvage has {outcome:?}"))?;
+    ensure(outcome == Some(Outcome::Refused(PgRejection::Cancelled)), || format!("the salvage has {outcome:?}"))?;
     let outcome = world.try_read(chunk(0))?;
-    ensure(outcome == Some(Outcome::Refused(PgRejection::Unreadable)), || format!("block 0 reads as {outcome:?}"))?;
-    world.write(chunk(0), 0, 1)?;
-    let (Some(Outcome::Read { data: latest }), Some(Outcome::Read { data })) = (latest, world.try_read(chunk(0))?)
-    else {
-        return Err("the salvaged blocks are unreadable".to_owned());
-    };
-    ensure(data[1..] == latest[1..] && !world.stripes_on(H, chunk(0)).contains(&old), || format!("{data:?} is read"))?;
+    ensure(outcome == Some(Outcome::Refused(PgRejection::Unreadable)), || format!("a read has {outcome:?}"))?;
+    world.write(chunk(0), 0, 3)?;
     world.pool_mut().expects_loss = false;
     world.scrub_shards()?;
     world.finish()
