@@ -7,6 +7,7 @@ set -euo pipefail
 
 case ${CARGO_PKG_NAME:-} in
   pflex-base | pflex-common | pflex-erasure | pflex-proto | pflex-sdc | pflex-sds*) flags=(-C opt-level=2) ;;
+  pflex-checksum) flags=(-C opt-level=3) ;;
   pflex-mdm-raft) flags=(-C opt-level=1) ;;
   *) flags=("${light_optimisation[@]}") ;;
 esac

@@ -7,7 +7,7 @@ set -euo pipefail
 
 flags=()
 # The erasure kernels need the real optimiser.
-if [ "${CARGO_PKG_NAME:-}" != pflex-erasure ]; then flags+=("${light_optimisation[@]}"); fi
+if [[ ! ${CARGO_PKG_NAME:-} =~ ^pflex-(checksum|erasure)$ ]]; then flags+=("${light_optimisation[@]}"); fi
 # The tests start thousands of processes, and a position-independent pflex has 400,000 relocations.
 if [[ -n ${CARGO_BIN_NAME:-} || " $* " = *' --test '* ]]; then flags+=(-C relocation-model=static); fi
 exec clippy-driver "$@" "${flags[@]}"

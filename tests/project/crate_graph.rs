@@ -15,6 +15,7 @@ use serde_json::Value;
 /// Each workspace crate with the workspace crates that it may depend on, lowest layer first.
 const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-testing", &[]),
+    ("pflex-checksum", &[]),
     ("pflex-proto", &[]),
     ("pflex-erasure", &[]),
     ("pflex-links", &["pflex-proto"]),
@@ -28,7 +29,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-mdm-raft", &["pflex-proto", "pflex-common", "pflex-mdm-core"]),
     ("pflex-mdm", &["pflex-proto", "pflex-links", "pflex-common", "pflex-mdm-core", "pflex-mdm-raft"]),
     ("pflex-sds-replication", &["pflex-proto", "pflex-links", "pflex-base", "pflex-erasure"]),
-    ("pflex-sds-store", &["pflex-proto", "pflex-common", "pflex-erasure"]),
+    ("pflex-sds-store", &["pflex-checksum", "pflex-proto", "pflex-common", "pflex-erasure"]),
     (
         "pflex-sds",
         &["pflex-proto", "pflex-links", "pflex-common", "pflex-erasure", "pflex-sds-replication", "pflex-sds-store"],

@@ -96,7 +96,7 @@ pub use self::{
     },
     error::{ApplyError, MetaError, OpenError, Poison, ReadError, RowError},
     grants::Grant,
-    journal::ring::header_owner,
+    journal::{key::JournalKey, ring::header_owner},
     layers::{
         changes::LayerSums,
         plain_usage::PlainChunks,

@@ -27,6 +27,7 @@ use super::{
     journal::{
         checkpoint::Checkpoint,
         device_row::{DeviceRow, device_row},
+        key::JournalKey,
         replay::{Recovered, Recovery, codec, inconsistent, pg_of_key},
         ring::{self, Position, Ring},
         rollback_detection::{ProgressCounters, ProgressRecord},
@@ -201,6 +202,7 @@ impl Store {
             self_contained: geometry.metadata_units > 0,
             coded: false,
             cluster_generation: ClusterGeneration(0),
+            journal_key: JournalKey::default(),
         };
         // Write the device's row in the metadata database first: a superblock without that row would be opened as a
         // reinitialised device. A self-contained device gets its database when it is first opened.
@@ -259,6 +261,9 @@ impl Store {
         if superblock.self_contained && superblock.sds != config.sds {
             superblock.sds = config.sds;
             superblock.incarnation.0 += ADOPTION_SKIP;
+        }
+        if !superblock.journal_key.is_set() {
+            superblock.journal_key = JournalKey::generate(recovered.head.sequence, recovered.progress.batches);
         }
         superblock.write(device.as_ref())?;
         superblock.complete_label(device.as_ref())?;
@@ -351,6 +356,7 @@ impl Store {
         superblock.generation = superblock.generation.max(generation.unwrap_or(0)) + 1;
         superblock.incarnation = superblock.incarnation.max(config.registered);
         superblock.reinitialized = true;
+        superblock.journal_key = JournalKey::generate(Position::START.sequence, 0);
         let databases = create_empty(device, server, &superblock)?;
         let row = DeviceRow { generation: superblock.generation, tail: Position::START, splits: PoolSplits::default() };
         let recovered = replay(&databases, &superblock, row, config)?;
@@ -389,7 +395,7 @@ impl Store {
             ring: Ring::new(&superblock.geometry, tail, head),
             dirty,
             dirty_watermarks: BTreeSet::new(),
-            pipeline: Pipeline::new(next_record, head),
+            pipeline: Pipeline::new(next_record, head, superblock.journal_key.signer()),
             checkpoint: Checkpoint::default(),
             progress: ProgressCounters::resume(progress),
             readers: ReadPins::default(),

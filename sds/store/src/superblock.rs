@@ -4,10 +4,11 @@
 //! after the other. The valid copy with the higher sequence wins, so a torn write loses nothing. Sequences more than
 //! one apart indicate files that do not belong together. An unreadable copy counts as a torn one.
 //!
-//! A copy is 4,096 bytes, little-endian, the first 116 of which are used:
+//! A copy is 4,096 bytes, little-endian, the first 148 of which are used:
 //! magic 8, format u32, crc u32 (CRC32C of all 4,096 with this field zero), own address u64, sequence u64, cluster 16,
 //! device uuid 16, device id u32, sds id u32, generation u64, incarnation u64, journal bytes u64, units u32, flags u32,
-//! metadata units u32, cluster generation u64 (both 0 before format 3).
+//! metadata units u32, cluster generation u64 (both 0 before format 3), journal key 32 (which releases up to 0.6.0
+//! ignore, and write as zeros).
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
 use pflex_proto::{
@@ -16,7 +17,10 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::CHUNK_SIZE,
 };
 
-use super::{error::OpenError, journal::ring::header_owner};
+use super::{
+    error::OpenError,
+    journal::{key::JournalKey, ring::header_owner},
+};
 use crate::device::{self, ALIGNMENT, AlignedBuffer, Device, Label, Op};
 
 /// The magic number that starts each copy of a device's superblock.
@@ -168,6 +172,8 @@ pub struct Superblock {
     /// The newest cluster generation in which the device has registered (safety rule S19). Stored only if the device is
     /// self-contained.
     pub cluster_generation: ClusterGeneration,
+    /// Set when the device is opened.
+    pub journal_key: JournalKey,
 }
 
 /// The bit of the superblock's flags that stores [`Superblock::reinitialized`].
@@ -213,6 +219,7 @@ impl Superblock {
         (if self.reinitialized { REINITIALIZED } else { 0 }).encode(&mut out);
         self.geometry.metadata_units.encode(&mut out);
         (if self.self_contained { self.cluster_generation.0 } else { 0 }).encode(&mut out);
+        self.journal_key.encode(&mut out);
         debug_assert_eq!(out.len(), ENCODED_BYTES);
         let mut buffer = AlignedBuffer::padded(&out);
         if let Some(label) = label {
@@ -268,10 +275,12 @@ impl Superblock {
             self_contained: false,
             coded: false,
             cluster_generation: ClusterGeneration(0),
+            journal_key: JournalKey::default(),
         };
         superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;
         superblock.geometry.metadata_units = reader.get()?;
         superblock.cluster_generation = ClusterGeneration(reader.get()?);
+        superblock.journal_key = reader.get()?;
         Ok((superblock, own))
     }
 
@@ -381,5 +390,5 @@ impl Superblock {
     }
 }
 
-const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4 + 4 + 8;
-const _: () = assert!(ENCODED_BYTES == 116 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");
+const ENCODED_BYTES: usize = 8 + 4 + 4 + 8 + 8 + 16 + 16 + 4 + 4 + 8 + 8 + 8 + 4 + 4 + 4 + 8 + 32;
+const _: () = assert!(ENCODED_BYTES == 148 && ENCODED_BYTES <= 440, "it fits the boot code area of an MBR");

@@ -22,8 +22,9 @@ use super::{
     erasure::shard_stack::is_shard_stack,
     error::{MetaError, Poison},
     journal::{
+        key::Signer,
         record::{Kind, Record, UnitId},
-        ring::{self, HEADER_BYTES, Identity, MAX_GROUP_BYTES, Position},
+        ring::{self, HEADER_BYTES, MAX_GROUP_BYTES, Position},
     },
     layers::compaction::{ExtentRelocation, Relocation},
     meta::conversion::Cursor,
@@ -82,6 +83,7 @@ struct InFlight {
 pub(super) struct Pipeline {
     last_ticket: Ticket,
     next_record: u64,
+    signer: Signer,
     /// Changes that wait for journal space: the queue of client writes, then that of replication.
     lanes: [VecDeque<Work>; 2],
     pub(super) journal: VecDeque<(Work, Option<UnitId>)>,
@@ -101,10 +103,11 @@ pub(super) struct Pipeline {
 }
 
 impl Pipeline {
-    pub(super) fn new(next_record: u64, head: Position) -> Self {
+    pub(super) fn new(next_record: u64, head: Position, signer: Signer) -> Self {
         Self {
             last_ticket: Ticket(0),
             next_record,
+            signer,
             lanes: Default::default(),
             journal: VecDeque::new(),
             in_flight: None,
@@ -415,13 +418,8 @@ impl Store {
         let (at, offset) = self.ring.allocate(group_bytes, reserved);
         let first_record = self.pipeline.next_record;
         self.pipeline.next_record += works.len() as u64;
-        let identity = Identity {
-            uuid: self.superblock.uuid,
-            generation: self.superblock.generation,
-            incarnation: self.superblock.incarnation,
-        };
         let records = (works.len() as u32, first_record);
-        ring::seal(&mut buffer, &identity, at, records, self.progress.committed());
+        ring::seal(&mut buffer, (&self.superblock, &self.pipeline.signer), at, records, self.progress.committed());
         self.pipeline.groups += 1;
         self.pipeline.last_group = works.len();
         self.pipeline.grouped += works.len() as u64;

@@ -3,6 +3,7 @@
 
 pub(super) mod checkpoint;
 pub(super) mod device_row;
+pub(super) mod key;
 mod pace;
 pub(super) mod record;
 pub(super) mod replay;

@@ -8,7 +8,12 @@
 //! A group is a 128-byte header, the records, and zero padding to a whole block. Header, little-endian: magic 8, header
 //! crc u32 (of the 128 bytes with this field zero), payload crc u32, device uuid 16, generation u64, incarnation u64,
 //! sequence u64, own lsn u64, payload bytes u32, records u32, number of the first record u64, count of durable
-//! metadata batches u64 (see `rollback_detection`; 0 in earlier releases), zeros.
+//! metadata batches u64 (see `rollback_detection`; 0 in earlier releases), payload hash u64, tag 16, zeros.
+//!
+//! The tag is an HMAC of the bytes from the payload crc to the hash, so no content of a volume passes for a header; see
+//! `key`. Releases up to 0.6.0 ignore the hash and the tag, and write zeros.
+
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use pflex_proto::{
@@ -16,6 +21,7 @@ use pflex_proto::{
     ids::{DeviceUuid, Incarnation},
 };
 
+use super::key::{Signer, TAG_BYTES};
 use crate::{
     device::{self, ALIGNMENT, AlignedBuffer, Device, DeviceError},
     error::OpenError,
@@ -27,6 +33,8 @@ const MAGIC: [u8; 8] = *b"pflexJNL";
 /// Size in bytes of the header of a journal group (group commit).
 pub(crate) const HEADER_BYTES: usize = 128;
 const CRC_AT: usize = 8;
+/// The bytes of a header that its tag covers. The tag follows them.
+const TAGGED: Range<usize> = 12..96;
 /// The largest journal group (one group commit): bounds both the latency of one durable write and the space wasted
 /// where the ring wraps around.
 pub(crate) const MAX_GROUP_BYTES: usize = 4 << 20;
@@ -43,14 +51,6 @@ pub(crate) struct Position {
 impl Position {
     /// Head and tail of an empty journal.
     pub(crate) const START: Self = Self { lsn: 0, sequence: 1 };
-}
-
-/// The device uuid, store generation and incarnation that are stamped into the header of every journal group.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Identity {
-    pub(crate) uuid: DeviceUuid,
-    pub(crate) generation: u64,
-    pub(crate) incarnation: Incarnation,
 }
 
 /// Space accounting of the journal ring. The bytes between tail and head are live; `reserved` bytes are held for
@@ -128,26 +128,29 @@ const fn start_of(lsn: u64, group_bytes: u64, ring_bytes: u64) -> u64 {
 /// Pads a journal group whose records are already in `buffer`, and fills in its header.
 pub(crate) fn seal(
     buffer: &mut AlignedBuffer,
-    identity: &Identity,
+    (superblock, signer): (&Superblock, &Signer),
     at: Position,
     (records, first_record): (u32, u64),
     batches: u64,
 ) {
     let payload_bytes = buffer.len() - HEADER_BYTES;
-    let payload_crc = crc32c::crc32c(&buffer.as_slice()[HEADER_BYTES..]);
+    let payload = &buffer.as_slice()[HEADER_BYTES..];
+    let payload_crc = crc32c::crc32c(payload);
+    let payload_hash = signer.hash(payload);
     buffer.pad();
     let header = Header {
         payload_crc,
-        uuid: identity.uuid,
-        generation: identity.generation,
-        incarnation: identity.incarnation,
+        uuid: superblock.uuid,
+        generation: superblock.generation,
+        incarnation: superblock.incarnation,
         at,
         payload_bytes: payload_bytes as u32,
         records,
         first_record,
         batches,
+        payload_hash,
     };
-    buffer.as_mut_slice()[..HEADER_BYTES].copy_from_slice(&header.encode());
+    buffer.as_mut_slice()[..HEADER_BYTES].copy_from_slice(&header.encode(Some(signer)));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -161,10 +164,11 @@ struct Header {
     records: u32,
     first_record: u64,
     batches: u64,
+    payload_hash: u64,
 }
 
 impl Header {
-    fn encode(&self) -> Vec<u8> {
+    fn encode(&self, signer: Option<&Signer>) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEADER_BYTES);
         out.extend_from_slice(&MAGIC);
         0_u32.encode(&mut out);
@@ -178,6 +182,10 @@ impl Header {
         self.records.encode(&mut out);
         self.first_record.encode(&mut out);
         self.batches.encode(&mut out);
+        self.payload_hash.encode(&mut out);
+        if let Some(signer) = signer {
+            out.extend(signer.tag(&out[TAGGED]));
+        }
         out.resize(HEADER_BYTES, 0);
         let crc = crc32c::crc32c(&out);
         out[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -203,12 +211,28 @@ impl Header {
         let (sequence, lsn) = (reader.get()?, reader.get()?);
         let (payload_bytes, records, first_record) = (reader.get()?, reader.get()?, reader.get()?);
         let batches = reader.get()?;
+        let payload_hash = reader.get()?;
         let at = Position { lsn, sequence };
         Ok((
             crc,
-            Self { payload_crc, uuid, generation, incarnation, at, payload_bytes, records, first_record, batches },
+            Self {
+                payload_crc,
+                uuid,
+                generation,
+                incarnation,
+                at,
+                payload_bytes,
+                records,
+                first_record,
+                batches,
+                payload_hash,
+            },
         ))
     }
+}
+
+fn has_tag(header: &[u8], signer: &Signer) -> bool {
+    header[TAGGED.end..][..TAG_BYTES] == signer.tag(&header[TAGGED])
 }
 
 /// Returns the device that has written the group header in `block`, if it has one.
@@ -248,6 +272,7 @@ enum Found {
 pub(crate) struct Replay<'a> {
     device: &'a dyn Device,
     superblock: &'a Superblock,
+    signer: Option<Signer>,
     may_lose_end: bool,
     pub(crate) maxima: HeaderMaxima,
     /// The device offsets of the ring's unreadable blocks.
@@ -265,8 +290,10 @@ impl<'a> Replay<'a> {
         tail: Position,
         may_lose_end: bool,
     ) -> Result<Self, OpenError> {
-        let (maxima, unreadable) = Default::default();
-        let mut replay = Self { device, superblock, may_lose_end, maxima, unreadable, next: tail };
+        let key = &superblock.journal_key;
+        let signer = key.is_set().then(|| key.signer());
+        let maxima = HeaderMaxima { group: key.first_group.saturating_sub(1), batches: key.batches };
+        let mut replay = Self { device, superblock, signer, may_lose_end, maxima, unreadable: Vec::new(), next: tail };
         replay.scan_headers()?;
         Ok(replay)
     }
@@ -301,14 +328,20 @@ impl<'a> Replay<'a> {
         let block = device::read_blocking(self.device, offset, HEADER_BYTES)?;
         let Some(header) = Header::decode(&block, uuid, generation) else { return Ok(Found::Nothing) };
         let bytes = HEADER_BYTES as u64 + u64::from(header.payload_bytes);
-        if header.at != at || inside + bytes > geometry.journal_bytes {
+        let signer = self.signer.as_ref().filter(|_| at.sequence >= self.superblock.journal_key.first_group);
+        let is_forged = signer.is_some_and(|signer| !has_tag(&block, signer));
+        if header.at != at || inside + bytes > geometry.journal_bytes || is_forged {
             return Ok(Found::Nothing);
         }
         if self.unreadable.iter().any(|block| (offset..offset + bytes).contains(block)) {
             return Ok(Found::Unreadable);
         }
         let payload = device::read_blocking(self.device, offset + HEADER_BYTES as u64, header.payload_bytes as usize)?;
-        if crc32c::crc32c(&payload) != header.payload_crc {
+        let is_whole = match signer {
+            Some(signer) => signer.hash(&payload) == header.payload_hash,
+            None => crc32c::crc32c(&payload) == header.payload_crc,
+        };
+        if !is_whole {
             return Ok(Found::Nothing);
         }
         let (records, first_record) = (header.records, header.first_record);
@@ -335,6 +368,8 @@ impl<'a> Replay<'a> {
         const SCAN_BYTES: usize = 1 << 20;
         let Superblock { geometry, uuid, generation, .. } = *self.superblock;
         let start = geometry.journal_offset();
+        // The last header that counted, and the place in the ring where its group ends.
+        let mut last: Option<(Position, u64)> = None;
         for offset in (start..start + geometry.journal_bytes).step_by(SCAN_BYTES) {
             let bytes = match device::read_blocking(self.device, offset, SCAN_BYTES) {
                 Err(DeviceError::Io { .. }) => self.read_by_block(offset, SCAN_BYTES)?,
@@ -342,10 +377,17 @@ impl<'a> Replay<'a> {
             };
             for (at, block) in (offset - start..).step_by(ALIGNMENT).zip(bytes.chunks_exact(ALIGNMENT)) {
                 let Some(header) = Header::decode(block, uuid, generation) else { continue };
-                if header.at.lsn % geometry.journal_bytes != at {
-                    // Not a real journal group header, but user data that looks like one.
+                let is_data = match (&self.signer, last) {
+                    _ if header.at.lsn % geometry.journal_bytes != at => true,
+                    (Some(signer), _) => !has_tag(block, signer),
+                    // Without a key, only an intact group around it shows that a header is a volume's data.
+                    (None, Some((around, end))) => at < end && matches!(self.group_at(around)?, Found::Group(_)),
+                    (None, None) => false,
+                };
+                if is_data {
                     continue;
                 }
+                last = Some((header.at, at + HEADER_BYTES as u64 + u64::from(header.payload_bytes)));
                 self.maxima.group = self.maxima.group.max(header.at.sequence);
                 self.maxima.batches = self.maxima.batches.max(header.batches);
             }
@@ -377,7 +419,7 @@ pub(crate) fn rewrite(device: &dyn Device, superblock: &Superblock, blocks: &[u6
     Ok(())
 }
 
-const _: () = assert!(8 + 4 + 4 + 16 + 8 + 8 + 8 + 8 + 4 + 4 + 8 + 8 <= HEADER_BYTES, "the header's fields fit");
+const _: () = assert!(TAGGED.end + TAG_BYTES <= HEADER_BYTES, "the header's fields fit");
 const _: () = assert!(crate::superblock::MIN_JOURNAL >= 4 * MAX_GROUP_BYTES as u64, "a ring holds several groups");
 
 #[cfg(test)]
@@ -402,6 +444,6 @@ mod tests {
             (header.incarnation, header.records, header.first_record, header.batches),
             (Incarnation(3), 2, 9, 0)
         );
-        assert_eq!(header.encode(), block[..HEADER_BYTES], "the encoding is unchanged");
+        assert_eq!(header.encode(None), block[..HEADER_BYTES], "the encoding is unchanged");
     }
 }

@@ -11,6 +11,7 @@ mod golden_disk_format;
 mod grants;
 mod growth;
 mod io_pattern;
+mod journal_content;
 mod large_overwrites;
 mod paging;
 mod paging_workload;
