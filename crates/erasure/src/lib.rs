@@ -5,6 +5,7 @@
 //! | seal blocks | [`Stripe::build`], which gives a [`StripeHeader`] and the shards |
 //! | read them | [`ReadPlan::new`], then [`assemble`] |
 //! | rebuild a shard | [`ReadPlan::for_shard`], then [`rebuild_shard`] |
+//! | scrub a stripe | [`check_parity`] |
 //! | decide what to seal | [`SealPolicy`], [`WriteAges`] |
 //! | admit and slow writes | [`WorkingSpace`], [`PgLimit`], [`Credit`] |
 //!
@@ -68,7 +69,9 @@ pub use codec::CodecError;
 pub use kernel::instruction_set;
 pub use policy::{HolderSpace, LayerUsage, Pace, SealPolicy, WriteAges, settled_blocks};
 pub use position_set::PositionSet;
-pub use read::{Fragment, ReadError, ReadPlan, ShardRange, Verified, assemble, rebuild_shard};
+pub use read::{
+    Fragment, ParityCheck, ReadError, ReadPlan, ShardRange, Verified, assemble, check_parity, rebuild_shard,
+};
 pub use scheme::{Scheme, ShardPosition, UnknownScheme};
 pub use space::{Admission, Credit, PgLimit, Pressure, WorkingSpace};
 pub use stripe::{

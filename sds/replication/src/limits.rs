@@ -149,6 +149,3 @@ pub const DELETION_BATCH: usize = 64;
 
 /// Maximum shards per PG that reads found bad and that wait for their rebuild. Later reads find the others again.
 pub const MAX_SUSPECT_SHARDS: usize = 64;
-
-/// A scrub encodes one in this many stripes again. That reads k shards across the network, and finds a faulty codec.
-pub const PARITY_SAMPLE: u64 = 64;

@@ -5,9 +5,11 @@
 //! 3. After a mismatch, fetch the ranges of [`ReadPlan::widened`], and repeat step 2 once.
 
 mod assembly;
+mod parity;
 mod plan;
 
 pub use assembly::{Fragment, Verified, assemble, rebuild_shard};
+pub use parity::{ParityCheck, check_parity};
 pub use plan::{ReadPlan, ShardRange};
 
 use crate::scheme::{Scheme, ShardPosition};

@@ -2,5 +2,6 @@
 
 mod build;
 mod header;
+mod parity;
 mod read;
 mod testing;

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     backoff::Backoff,
-    limits::{AUDIT_PAGE_RETRIES, HOLDER_RETRY, PARITY_SAMPLE},
+    limits::{AUDIT_PAGE_RETRIES, HOLDER_RETRY},
     types::{ChunkRange, ListCursor, Round, Time},
 };
 
@@ -34,8 +34,6 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Audit {
     pass: Option<Pass>,
-    /// Counts the stripes that scrubs have verified.
-    verified: u64,
     /// The backoff after an audit that left work. Scrubs go on meanwhile.
     paused_until: Option<Time>,
     backoff: Backoff,
@@ -275,14 +273,13 @@ impl<D: Clone> Coder<D> {
 
     /// Queues the shards of a stripe in use that were not listed or are known to be bad, or in a scrub all of them.
     fn check_shards(&mut self, chunk: ChunkId, header: &Arc<StripeHeader>, found: Option<&Listed>, verifies: bool) {
-        let is_sample = verifies && self.audit.verified.is_multiple_of(PARITY_SAMPLE);
-        self.audit.verified += u64::from(verifies);
-        let (key, last) = (StripeKey { chunk, id: header.id() }, self.roster.scheme.positions().last());
+        let key = StripeKey { chunk, id: header.id() };
+        // The comparison of the whole stripe follows the last holder's digest, when the others' repairs have begun.
+        let last = self.roster.holders.iter().rfind(|holder| verifies && holder.is_in_audit).map(|it| it.config.device);
         for holder in self.roster.holders.iter().filter(|holder| holder.is_in_audit) {
             let has_it = found.zip(holder.config.member).is_some_and(|(it, member)| it.holders.contains(&member));
             if verifies || !has_it || holder.bad_shards.contains(&key) {
-                // The check of Q is the weaker one when a stripe is built (E16), so the sample is of Q if there is one.
-                self.rebuilds.add_for_audit(chunk, header, holder, is_sample && Some(holder.config.position) == last);
+                self.rebuilds.add_for_audit(chunk, header, holder, last == Some(holder.config.device));
             }
         }
     }

@@ -173,6 +173,7 @@ impl<D: Clone> Coder<D> {
             CodedEvent::LayerRead { id, blocks, read } => self.on_layer_read(scope, id, blocks, read),
             CodedEvent::Encoded(id, stripe) => self.on_encoded(scope, id, stripe),
             CodedEvent::Assembled(id, assembled) => self.on_assembled(scope, id, assembled),
+            CodedEvent::ParityChecked(id, check) => self.on_parity_checked(scope, id, check),
             CodedEvent::Released(chunk, stripes) => self.delete_unless_named(scope, chunk, stripes),
             CodedEvent::RowRead(id, row) => {
                 self.on_row_for_deletion(scope, id, &row);

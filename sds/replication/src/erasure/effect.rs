@@ -49,6 +49,8 @@ pub enum CodedEffect<D> {
         /// What was fetched.
         pieces: Vec<Piece<D>>,
     },
+    /// Compare whole shards (`pflex_erasure::check_parity`); answered by `ParityChecked`.
+    CheckParity(Round, Arc<StripeHeader>, Vec<Piece<D>>),
     /// Read the stripes of one chunk stack's row; answered by `RowRead`.
     ReadRow(Round, ChunkId),
     /// Read the rows of the PG's chunk stacks whose *shard* stacks are in this range; answered by `RowsListed`.
@@ -59,6 +61,8 @@ pub enum CodedEffect<D> {
     Lost(StripeKey),
     /// Report as critical that a stripe's shards do not decode to the one that its header describes, and reseal it.
     Inconsistent(StripeKey),
+    /// Like `Inconsistent`, but keep the stripe: a data shard may be the wrong one, and only its parity has the data.
+    Undecided(StripeKey),
     /// Send `CodedEvent::Salvage` for each layer that names this stripe, of which bad sectors have cost some blocks.
     Salvage(StripeKey),
 }

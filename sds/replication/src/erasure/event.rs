@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pflex_erasure::{BlockBitmap, PositionSet, StripeHeader, StripeId};
+use pflex_erasure::{BlockBitmap, ParityCheck, PositionSet, StripeHeader, StripeId};
 use pflex_proto::ids::{ChunkId, LayerId};
 
 use super::{
@@ -47,6 +47,8 @@ pub enum CodedEvent<D> {
     Encoded(Round, Option<EncodedStripe<D>>),
     /// Answers `Assemble` and `RebuildShard`.
     Assembled(Round, Assembled<D>),
+    /// Answers `CheckParity`.
+    ParityChecked(Round, ParityCheck<D>),
     /// These stripes have left the row of a chunk stack, by any change. Must not be delivered after a PG split that
     /// moved the stack.
     Released(ChunkId, Vec<StripeId>),

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use pflex_erasure::{ShardPosition, StripeHeader, StripeId};
+use pflex_erasure::{ParityCheck, ShardPosition, StripeHeader, StripeId};
 use pflex_proto::ids::{ChunkId, Member};
 
 use super::{
@@ -37,14 +37,15 @@ pub(super) enum Reader {
     Merge(RequestId, Extent),
     Seal,
     Rebuild,
-    /// A scrub that recomputes a good shard. The fetch leaves that shard out, so a failure proves no loss.
-    Sample,
+    /// A scrub that compares the shards. Each holder's own check finds what is lost.
+    Scrub,
 }
 
 #[derive(Debug)]
 enum Goal<D> {
     Blocks(Layout, PartialRead<D>),
     Shard(Arc<StripeHeader>, ShardPosition),
+    Parity(Arc<StripeHeader>),
 }
 
 #[derive(Debug)]
@@ -65,6 +66,8 @@ pub(super) enum FetchError {
     Lost,
     /// Good shards do not give the wanted one. The blocks may still be readable.
     Inconsistent,
+    /// Shards disagree, and nothing shows which is wrong.
+    Undecided,
 }
 
 impl<D> Fetch<D> {
@@ -82,7 +85,7 @@ impl FetchError {
         match self {
             Self::Replaced => PgRejection::Busy,
             Self::Unavailable => PgRejection::Unrepaired,
-            Self::Lost | Self::Inconsistent => PgRejection::Unreadable,
+            Self::Lost | Self::Inconsistent | Self::Undecided => PgRejection::Unreadable,
         }
     }
 }
@@ -107,7 +110,7 @@ impl<D: Clone> Coder<D> {
     pub(super) fn fetch_shard(
         &mut self,
         scope: &mut Scope<'_, '_, D>,
-        (id, reader): (Round, Reader),
+        id: Round,
         (chunk, header): (ChunkId, Arc<StripeHeader>),
         (target, position): (Member, ShardPosition),
         has_bad_sector: bool,
@@ -115,6 +118,23 @@ impl<D: Clone> Coder<D> {
         let mut sources = Sources::new(Arc::clone(&header), Wanted::Shard(position));
         sources.exclude(target, position, has_bad_sector);
         let goal = Goal::Shard(header, position);
+        let reader = Reader::Rebuild;
+        self.fetches.insert(id, Fetch { chunk, reader, goal, stripes: vec![sources], stage: Stage::Fetching });
+        self.advance_fetch(scope, id);
+    }
+
+    /// Fetches and compares all shards that can be had. The one at `verified` has just passed its digest.
+    pub(super) fn fetch_stripe(
+        &mut self,
+        scope: &mut Scope<'_, '_, D>,
+        id: Round,
+        (chunk, header): (ChunkId, Arc<StripeHeader>),
+        verified: ShardPosition,
+    ) {
+        let mut sources = Sources::new(Arc::clone(&header), Wanted::Shard(verified));
+        sources.widen();
+        let goal = Goal::Parity(header);
+        let reader = Reader::Scrub;
         self.fetches.insert(id, Fetch { chunk, reader, goal, stripes: vec![sources], stage: Stage::Fetching });
         self.advance_fetch(scope, id);
     }
@@ -176,7 +196,30 @@ impl<D: Clone> Coder<D> {
                 let (header, pieces) = (Arc::clone(header), pieces.flatten().collect());
                 CodedEffect::RebuildShard { id, header, position: *position, pieces }
             }
+            Goal::Parity(header) => CodedEffect::CheckParity(id, Arc::clone(header), pieces.flatten().collect()),
         });
+    }
+
+    pub(super) fn on_parity_checked(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, check: ParityCheck<D>) {
+        let Some(fetch) = self.fetches.get_mut(&id).filter(|fetch| matches!(fetch.stage, Stage::Assembling)) else {
+            return;
+        };
+        let stripe = fetch.stripes[0].header.id();
+        let result = match check {
+            ParityCheck::Passed => {
+                self.remove_fetch(id);
+                return self.end_parity_check(id);
+            }
+            ParityCheck::Misbuilt => Err(FetchError::Inconsistent),
+            ParityCheck::Undecided => Err(FetchError::Undecided),
+            ParityCheck::Wrong(position, shard) => {
+                let holder = fetch.stripes[0].source_of(position).expect("the wrong shard was fetched");
+                fetch.reader = Reader::Rebuild;
+                self.redirect_rebuild(id, holder, position);
+                Ok(shard)
+            }
+        };
+        self.check_row(scope, id, stripe, result);
     }
 
     pub(super) fn on_assembled(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, assembled: Assembled<D>) {
@@ -199,7 +242,7 @@ impl<D: Clone> Coder<D> {
                     Goal::Blocks(..) => self.end_fetch(scope, id, Ok(data)),
                     // The stripe may be dead, and this holder the first to delete its shard. A rebuild would make an
                     // orphan.
-                    Goal::Shard(header, _) => {
+                    Goal::Shard(header, _) | Goal::Parity(header) => {
                         let stripe = header.id();
                         self.check_row(scope, id, stripe, Ok(data));
                     }
@@ -240,7 +283,7 @@ impl<D: Clone> Coder<D> {
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         let Stage::Checking(stripe, result) = &fetch.stage else { return };
         let (key, reader) = (StripeKey { chunk: fetch.chunk, id: *stripe }, fetch.reader);
-        let is_rebuild = matches!(reader, Reader::Rebuild | Reader::Sample);
+        let is_rebuild = matches!(reader, Reader::Rebuild | Reader::Scrub);
         // Only a stripe in use is rebuilt or lost (E8). With a damaged row, any may be in use, but none is known to be.
         let result = match result.clone() {
             result if row.uses(key.id) => result,
@@ -249,7 +292,7 @@ impl<D: Clone> Coder<D> {
             _ if row.may_name(key.id) && !is_rebuild => Err(FetchError::Unavailable),
             _ => Err(FetchError::Replaced),
         };
-        if matches!(result, Err(FetchError::Lost)) && !matches!(reader, Reader::Sample) {
+        if matches!(result, Err(FetchError::Lost)) && !matches!(reader, Reader::Scrub) {
             scope.emit(CodedEffect::Lost(key));
             // No shard can be rebuilt across a bad sector. The other blocks regain their redundancy in a new stripe.
             if is_rebuild && fetch.stripes.iter().any(Sources::has_bad_sector) {
@@ -257,6 +300,8 @@ impl<D: Clone> Coder<D> {
             }
         } else if matches!(result, Err(FetchError::Inconsistent)) {
             scope.emit(CodedEffect::Inconsistent(key));
+        } else if matches!(result, Err(FetchError::Undecided)) {
+            scope.emit(CodedEffect::Undecided(key));
         }
         self.end_fetch(scope, id, result);
     }
@@ -276,7 +321,8 @@ impl<D: Clone> Coder<D> {
             }
             (Reader::Seal, Ok(data)) => self.encode(scope, id, data),
             (Reader::Seal, Err(error)) => self.end_seal(scope, id, error.refusal()),
-            (Reader::Rebuild | Reader::Sample, result) => self.on_shard_rebuilt(scope, id, result),
+            (Reader::Rebuild, result) => self.on_shard_rebuilt(scope, id, result),
+            (Reader::Scrub, _) => self.end_parity_check(id),
         }
     }
 

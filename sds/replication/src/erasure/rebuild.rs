@@ -14,7 +14,7 @@ use pflex_proto::ids::{ChunkId, Member};
 use super::{
     calls::Purpose,
     coder::{Coder, Scope},
-    fetch::{FetchError, Reader},
+    fetch::FetchError,
     message::{ShardError, ShardReply, ShardRequest},
     roster::{HolderState, Roster},
     types::StripeKey,
@@ -41,15 +41,14 @@ struct Rebuild {
     holder: Member,
     position: ShardPosition,
     is_for_audit: bool,
-    /// Even a good shard is computed from the others.
-    is_sample: bool,
+    /// If the shard passes its digest, the stripe's parity is compared with its data.
+    checks_parity: bool,
     finding: Finding,
 }
 
 /// What the holder has answered about its shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Finding {
-    Good,
     Bad,
     Absent,
 }
@@ -63,7 +62,7 @@ impl Rebuild {
             holder: holder.config.member?,
             position,
             is_for_audit,
-            is_sample: false,
+            checks_parity: false,
             finding: Finding::Bad,
         })
     }
@@ -99,9 +98,10 @@ impl Rebuilds {
         chunk: ChunkId,
         header: &Arc<StripeHeader>,
         holder: &HolderState,
-        is_sample: bool,
+        checks_parity: bool,
     ) {
-        self.audited.extend(Rebuild::new(chunk, header, holder, true).map(|rebuild| Rebuild { is_sample, ..rebuild }));
+        self.audited
+            .extend(Rebuild::new(chunk, header, holder, true).map(|rebuild| Rebuild { checks_parity, ..rebuild }));
     }
 
     /// Queues a shard that a read found bad. An incomplete holder is expected to lack shards, and has its audit.
@@ -136,10 +136,12 @@ impl<D: Clone> Coder<D> {
         let Some(rebuild) = self.rebuilds.running.get_mut(&id) else { return };
         rebuild.finding = match reply {
             ShardReply::Digest(digest) if rebuild.header.digest(rebuild.position) == Some(*digest) => {
-                if !rebuild.is_sample {
+                if !rebuild.checks_parity {
                     return self.end_rebuild(id, |_| {});
                 }
-                Finding::Good
+                let stripe = (rebuild.chunk, Arc::clone(&rebuild.header));
+                let position = rebuild.position;
+                return self.fetch_stripe(scope, id, stripe, position);
             }
             ShardReply::Failed(ShardError::TreeDeleted) => return self.end_rebuild(id, |_| {}),
             ShardReply::Digest(_) | ShardReply::Failed(ShardError::Unreadable) => Finding::Bad,
@@ -150,19 +152,29 @@ impl<D: Clone> Coder<D> {
             | ShardReply::Page(_) => return self.end_rebuild(id, HolderState::leave_audit),
         };
         let (stripe, target) = ((rebuild.chunk, Arc::clone(&rebuild.header)), (rebuild.holder, rebuild.position));
-        let reader = if rebuild.finding == Finding::Good { Reader::Sample } else { Reader::Rebuild };
         let has_bad_sector = matches!(reply, ShardReply::Failed(ShardError::Unreadable));
-        self.fetch_shard(scope, (id, reader), stripe, target, has_bad_sector);
+        self.fetch_shard(scope, id, stripe, target, has_bad_sector);
+    }
+
+    /// Turns a check of parity into the rebuild of the shard that it has found wrong.
+    pub(super) fn redirect_rebuild(&mut self, id: Round, holder: Member, position: ShardPosition) {
+        if let Some(rebuild) = self.rebuilds.running.get_mut(&id) {
+            rebuild.holder = holder;
+            rebuild.position = position;
+        }
+    }
+
+    pub(super) fn end_parity_check(&mut self, id: Round) {
+        self.end_rebuild(id, |_| {});
     }
 
     pub(super) fn on_shard_rebuilt(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, shard: Result<D, FetchError>) {
         let Some(rebuild) = self.rebuilds.running.get(&id) else { return };
         let Rebuild { chunk, holder, position, finding, .. } = *rebuild;
         let data = match shard {
-            _ if finding == Finding::Good => return self.end_rebuild(id, |_| {}),
             Ok(data) => data,
             // These stripes cannot yield a shard, so a holder counts as complete without one.
-            Err(FetchError::Replaced | FetchError::Lost | FetchError::Inconsistent) => {
+            Err(FetchError::Replaced | FetchError::Lost | FetchError::Inconsistent | FetchError::Undecided) => {
                 return self.end_rebuild(id, |_| {});
             }
             Err(FetchError::Unavailable) => return self.fail_rebuild(id, true),

@@ -115,6 +115,12 @@ impl<D: Clone> Sources<D> {
         self.requests.iter().filter(is_bad).map(|request| request.holder)
     }
 
+    /// Returns the holder of the last whole shard of a position among the [`Self::pieces`].
+    pub(super) fn source_of(&self, position: ShardPosition) -> Option<Member> {
+        let whole = ShardRange { position, offsets: 0..self.header.width() };
+        self.requests.iter().rfind(|it| matches!(it.answer, Answer::Data(_)) && it.covers(&whole)).map(|it| it.holder)
+    }
+
     pub(super) fn is_waiting(&self) -> bool {
         self.requests.iter().any(|request| matches!(request.answer, Answer::Awaited { .. }))
     }

@@ -32,9 +32,11 @@ const ROWS_PER_TICK: i64 = 512;
 const PAGE_COST: i64 = 16;
 /// Shards in flight on one device. Each fetches up to a MiB.
 const MAX_REBUILDS: usize = 16;
+/// Shards that one device verifies at a time. Each may fetch a whole stripe, and rebuilds need the rest of the above.
+const MAX_VERIFICATIONS: usize = 12;
 /// How often a PG is audited while a holder reports a damaged shard stack.
 const DAMAGE_INTERVAL: Duration = Duration::from_secs(60);
-/// How many computed shards are remembered until they are sent. A scrub's samples are computed but never sent.
+/// How many computed shards are remembered until they are sent. One whose stripe was replaced is never sent.
 const MAX_COMPUTED: usize = 64;
 
 /// The audits of one device.
@@ -59,6 +61,7 @@ pub(crate) struct AuditPacer {
 struct Demand {
     running: usize,
     wants: Option<Work>,
+    is_verifying: bool,
     /// The failures that the PG's stripes survive, plus one: what the in-sync replicas are to a resync.
     copies: usize,
 }
@@ -102,9 +105,10 @@ impl AuditPacer {
             return;
         }
         let status = core.coded_status();
+        let is_verifying = status.is_some_and(|status| status.is_verifying) && rebuilding_holders(core) == 0;
         let work = if status.is_none_or(|status| status.rebuilds == running) {
             Work::Page
-        } else if status.is_some_and(|status| status.is_verifying) && rebuilding_holders(core) == 0 {
+        } else if is_verifying {
             Work::Verification
         } else {
             Work::Rebuild
@@ -112,7 +116,7 @@ impl AuditPacer {
         let complete = holders_of(core).iter().filter(|holder| holder.is_complete && holder.member.is_some());
         let complete = complete.map(|holder| holder.position).collect::<PositionSet>().len();
         let copies = complete.saturating_sub(scheme.data_shards()) + 1;
-        self.demands.insert(pg, Demand { running, wants: wants_permit.then_some(work), copies });
+        self.demands.insert(pg, Demand { running, wants: wants_permit.then_some(work), is_verifying, copies });
     }
 
     /// Returns a PG that may list its next page, or verify its next shard for a scrub.
@@ -121,9 +125,10 @@ impl AuditPacer {
             (self.last_page, self.rows) = (pg, self.rows - PAGE_COST);
             return self.take(pg);
         }
+        let verifying: usize = self.demands.values().filter(|it| it.is_verifying).map(|it| it.running).sum();
         let pg = self
             .next_after(self.last_verified, Work::Verification)
-            .filter(|_| self.scrub_bytes > 0 && !env.pacer.is_paused())?;
+            .filter(|_| self.scrub_bytes > 0 && verifying < MAX_VERIFICATIONS && !env.pacer.is_paused())?;
         // The k+m shards of a stripe together cost its data, as the replicas of a chunk do.
         let bytes = mean_shard_bytes(store, pg) * scheme.data_shards() as u64 / scheme.total_shards() as u64;
         (self.last_verified, self.scrub_bytes) = (pg, self.scrub_bytes - bytes as i64);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use pflex_erasure::{
-    BlockBitmap, BlockSize, Fragment, PositionSet, SealPolicy, ShardPosition, Stripe, StripeFormat, StripeHeader,
-    StripeId, shard_digest,
+    BlockBitmap, BlockSize, Fragment, ParityCheck, PositionSet, SealPolicy, ShardPosition, Stripe, StripeFormat,
+    StripeHeader, StripeId, shard_digest,
 };
 use pflex_proto::sizes_and_chunk_to_pg::BLOCK_SIZE;
 
@@ -84,6 +84,11 @@ pub(crate) fn rebuild_shard(
     let is_good = |piece: &&Piece<Payload>| header.digest(piece.position) == Some(shard_digest(&piece.data.checksums));
     let good: PositionSet = pieces.iter().filter(is_good).map(|piece| piece.position).collect();
     if good.len() >= header.scheme().data_shards() { Assembled::Inconsistent } else { Assembled::Mismatch(0) }
+}
+
+/// Compares a stripe's parity with its data.
+pub(crate) fn check_parity(header: &StripeHeader, pieces: &[Piece<Payload>]) -> ParityCheck<Payload> {
+    pflex_erasure::check_parity(header, &fragments(pieces)).map(|shard| Payload::verified(shard.data, shard.checksums))
 }
 
 /// Returns whether a read has fetched parity.

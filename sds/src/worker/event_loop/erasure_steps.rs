@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::atomic::Ordering::Relaxed};
 
-use pflex_erasure::{BlockBitmap, Compression, StripeId};
+use pflex_erasure::{BlockBitmap, Compression, ParityCheck, StripeId};
 use pflex_proto::ids::{DeviceId, PgId};
 
 use super::Worker;
@@ -58,6 +58,13 @@ impl Worker {
                 }
                 pgs.push(pg, coded_event(CodedEvent::Assembled(id, shard)));
             }
+            CodedEffect::CheckParity(id, header, pieces) => {
+                let check = codec::check_parity(&header, &pieces);
+                if matches!(check, ParityCheck::Wrong(..)) {
+                    erasure.audits.on_computed(pg, header.id());
+                }
+                pgs.push(pg, coded_event(CodedEvent::ParityChecked(id, check)));
+            }
             CodedEffect::ReadRow(id, chunk) => erasure.rows.read_row(env, store.narrow(), pgs, (pg, id, chunk)),
             CodedEffect::ListRows(id, range) => {
                 let page = erasure.rows.list_rows(store, pg, id, range);
@@ -84,6 +91,14 @@ impl Worker {
                 );
                 scrub.record_inconsistent_stripe(env);
                 erasure.sealer.repair(Repair::Reseal(stripe));
+            }
+            CodedEffect::Undecided(stripe) => {
+                tracing::error!(
+                    %pg, device = %env.own.device, chunk = %stripe.chunk, stripe = %stripe.id,
+                    "critical: a stripe's parity does not match its data, and any shard may be the wrong one; check \
+                     the chunk's data and write it again"
+                );
+                scrub.record_inconsistent_stripe(env);
             }
             CodedEffect::Salvage(salvage) => erasure.sealer.repair(Repair::Salvage(salvage)),
         }

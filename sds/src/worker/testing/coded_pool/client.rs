@@ -48,6 +48,10 @@ impl Pool {
         let block = |number: u32| (self.client.operations << 16 | 0xff00 | u64::from(number)).to_le_bytes().repeat(512);
         let mut data = (0..extent.length.div_ceil(BLOCK_SIZE)).map(block).collect::<Vec<_>>().concat();
         data.truncate(extent.length as usize);
+        self.write_data(index, extent, data).await
+    }
+
+    pub(super) async fn write_data(&mut self, index: u64, extent: Extent, data: Vec<u8>) -> Result<(), RefusalCode> {
         self.request(VOLUME, index, extent, Some(WriteKind::Data(Payload::computed(data.clone().into())))).await?;
         self.expected(VOLUME, index, extent).copy_from_slice(&data);
         Ok(())

@@ -5,6 +5,7 @@ mod bad_sectors;
 mod client;
 mod cluster_map;
 mod damage_sweep;
+mod lost_writes;
 mod space;
 mod stalls;
 mod tests;

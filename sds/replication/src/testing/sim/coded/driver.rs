@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use pflex_erasure::{
     BlockSize, Compression, Fragment, PositionSet, ReadError, Stripe, StripeFormat, StripeHeader, StripeId, assemble,
-    rebuild_shard,
+    check_parity, rebuild_shard,
 };
 use pflex_proto::ids::{ChunkId, DeviceId, LayerId, PgId};
 
@@ -55,6 +55,7 @@ impl World {
                 return Ok(());
             }
             CodedEffect::Lost(stripe) => return self.check_loss(device, stripe),
+            CodedEffect::Undecided(stripe) => return Err(format!("a scrub cannot decide on {stripe:?}")),
             CodedEffect::Inconsistent(stripe) => {
                 self.pool_mut().inconsistent.push(stripe);
                 return self.check_loss(device, stripe);
@@ -88,6 +89,9 @@ impl World {
             }
             CodedEffect::Assemble { id, layout, local, stripes } => {
                 CodedEvent::Assembled(id, assemble_read(layout, local, &stripes)?)
+            }
+            CodedEffect::CheckParity(id, header, pieces) => {
+                CodedEvent::ParityChecked(id, check_parity(&header, &fragments(&pieces)).map(|it| to_values(&it.data)))
             }
             CodedEffect::RebuildShard { id, header, position, pieces } => {
                 self.pool_mut().counts.1 += 1;
