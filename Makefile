@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-outage test-racks test-release
+.PHONY: test-links test-outage test-racks test-release test-restarts
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -187,6 +187,10 @@ test-offsite: setup rocksdb ## run the slow tests of backups and replication: ki
 test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and returns from the standby and from S3 (root)
 	@scripts/build/setup.sh postgres
 	@scripts/labs/test-disaster.py $(ARGS)
+
+# Also takes PFLEX=BINARY.
+test-restarts: setup $(BUILD_UNLESS_GIVEN) ## ext4 goes through a restart of each server, or an upgrade from PREVIOUS=BINARY (root)
+	@PREVIOUS="$(PREVIOUS)" scripts/labs/test-restarts.py $(ARGS)
 
 # Also takes PFLEX=BINARY.
 test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two servers for good, and after healing two more (root)

@@ -11,4 +11,5 @@ mod gray_failures;
 mod linearizability;
 mod mdm_outage;
 mod moved_disks;
+mod restarts;
 mod writeback;

@@ -1,5 +1,6 @@
 //! What the tests of all crates share. It has no dependencies, and no product code may use it.
 
+pub mod blocks;
 pub mod links;
 mod ports;
 mod skip;

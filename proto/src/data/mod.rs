@@ -32,8 +32,11 @@ use crate::{
 /// The newest data protocol version that this build supports. Version 2 adds trace contexts (`frame::TRACES_SINCE`); 3
 /// adds [`ZerosRequest`] ([`ZEROS_SINCE`]) and, between replicas, writes into spare space; 4 adds layers between
 /// replicas; 5 adds [`ChangesRequest`] and [`CopyRequest`]; 6 adds [`CandidatesRequest`] and, between replicas,
-/// paged lists of chunks; 7 adds [`Pause`], [`Progress`] and [`WriteKind::BulkData`].
-pub const PROTOCOL_VERSION: u16 = 7;
+/// paged lists of chunks; 7 adds [`Pause`], [`Progress`] and [`WriteKind::BulkData`]; 8 adds digests
+/// between replicas.
+pub const PROTOCOL_VERSION: u16 = 8;
+/// The first data protocol version in which replicas are compared by digests instead of checksums.
+pub const DIGESTS_SINCE: u16 = 8;
 /// The oldest data protocol version that this build supports.
 pub const OLDEST_PROTOCOL_VERSION: u16 = 1;
 
@@ -486,9 +489,9 @@ mod tests {
     fn two_releases_speak_the_newest_version_that_both_know() {
         assert_eq!(
             [(1, 1), (1, 2), (2, 2), (1, 9), (3, 9)].map(|(oldest, newest)| common_version(oldest, newest)),
-            [Some(1), Some(2), Some(2), Some(7), Some(7)]
+            [Some(1), Some(2), Some(2), Some(8), Some(8)]
         );
-        assert_eq!((common_version(8, 9), common_version(0, 0)), (None, None));
+        assert_eq!((common_version(9, 10), common_version(0, 0)), (None, None));
     }
 
     #[test]

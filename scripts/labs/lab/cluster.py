@@ -69,12 +69,18 @@ class Cluster(Cli):
         for name in names:
             self._daemons[name].process = None
 
-    def install_upgrade(self) -> None:
+    def stop(self, name: str) -> None:
+        self._daemons[name].stop(signal.SIGTERM)
+
+    def install(self, binary: Path) -> None:
         assert self._previous, "the daemons do not run a copy"
-        install(self._binary, self._installed)
+        install(binary, self._installed)
+
+    def install_upgrade(self) -> None:
+        self.install(self._binary)
 
     def upgrade(self, name: str) -> None:
-        self._daemons[name].stop(signal.SIGTERM)
+        self.stop(name)
         self.start()
         wait_for(f"{name} to run the new binary", lambda: self._daemons[name].runs_binary(self._installed))
 

@@ -17,13 +17,16 @@ CLIENT = "sdc1"
 
 
 class Site(Cluster):
-    def __init__(self, host: Host, binary: Path, work: Path, logs: Path, servers: int = 3) -> None:
+    def __init__(
+        self, host: Host, binary: Path, work: Path, logs: Path, servers: int = 3, *, previous: Path | None = None
+    ) -> None:
         self.name = host.name
         self.host = host
         self._work = work / self.name
         self._attach_root = self._work / "attach"
         prefix = (*host.prefix, "env", f"PFLEX_ATTACH_ROOT={self._attach_root}")
-        super().__init__(self._work, logs, binary, sdss=servers, prefix=prefix, label=f"{self.name}-")
+        label = f"{self.name}-"
+        super().__init__(self._work, logs, binary, previous=previous, sdss=servers, prefix=prefix, label=label)
         self._attachd = Daemon(f"{self.name}-attachd", logs, *self._program, "attachd")
         self._devices: dict[str, Device] = {}
         self._mounts: dict[str, Path] = {}

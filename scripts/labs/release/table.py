@@ -63,6 +63,7 @@ LABS = (
     Lab("ublk", ("test-ublk", "PGO="), (ROOT_USER, UBLK), ("KERNEL",)),
     Lab("proxmox", ("test-proxmox",), (*DEVICES, given("PVE", "DIRECTORY")), ("PVE",)),
     Lab("mixed", ("test-mixed",), (given("PREVIOUS", "BINARY"),), ("PREVIOUS",)),
+    Lab("restarts", ("test-restarts",), DEVICES, ("PREVIOUS",)),
     Lab("erasure", ("test-erasure",), DEVICES),
     Lab("disaster", ("test-disaster",), (*DEVICES, TUN)),
     Lab("attach", ("test-attach",), (ROOT_USER, FUSE, LOOP), ("PREVIOUS",)),

@@ -6,14 +6,14 @@
 
 use std::sync::Arc;
 
-use pflex_proto::ids::{ChunkId, Epoch, PgId, Sequence, Version};
+use pflex_proto::ids::{ChunkId, Epoch, LayerId, PgId, Sequence, Version};
 use pflex_proto::layer_tree::{Tree, View};
 
 use super::erasure::CodedEffect;
 use super::message::Message;
 use super::types::{
-    ChunkDelta, ChunkRange, EffectTicket, Extent, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite, Outcome,
-    Proposal, RequestId, ReservationId, Round, ScrubOutcome, Space, Sums,
+    ChunkDelta, ChunkRange, Digests, EffectTicket, Extent, LayerSelection, LiveLayer, OperationEntry,
+    OperationSnapshot, OrderedWrite, Outcome, Proposal, RequestId, ReservationId, Round, ScrubOutcome, Space,
 };
 
 /// An action that a PG replica's state machine, [`super::Pg::handle`], asks its caller to perform.
@@ -33,14 +33,14 @@ pub enum Effect<D> {
         /// write; the store may do so later or never.
         watermark: Sequence,
     },
-    /// Make a secondary's chunk equal to the primary's. Writes the blocks and the version, and replaces the chunk's
+    /// Make a chunk equal to another replica's. Writes the blocks and the version, and replaces the chunk's
     /// operation records, in one crash-atomic step (safety rules S1, S7).
     FixChunk {
         /// The serial number of this store change, by which its completion is reported.
         ticket: EffectTicket,
-        /// The chunk that the secondary makes equal to the primary's; created if it is missing.
+        /// The chunk; created if it is missing.
         chunk: ChunkId,
-        /// The primary's chunk version and differing blocks. A version of `None` deletes the chunk.
+        /// The chunk's new version and the differing blocks. A version of `None` deletes the chunk.
         delta: ChunkDelta<D>,
         /// The records of the client operations that wrote this chunk, which detect resent writes.
         operations: Vec<OperationEntry>,
@@ -132,24 +132,26 @@ pub enum Effect<D> {
         /// List only chunks in this range.
         range: ChunkRange,
     },
-    /// Read a chunk's block checksums from the local store, to compare replicas; answered by `SumsRead`.
-    ReadSums {
+    /// Read a page of a chunk stack and compute its digests, to compare replicas; answered by `DigestsRead`.
+    ReadDigests {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk whose block checksums the local store is to read.
+        /// The chunk that the local store is to read.
         chunk: ChunkId,
         /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
+        /// The layers, of which the first page is read.
+        layers: LayerSelection,
     },
-    /// Read the chunk's version and those blocks whose checksums or stripes (E5) differ from these, a mebibyte of data
-    /// at most; answered by `DeltaRead`. A driver that limits resync memory delays these.
+    /// Read the chunk's version and the blocks that another replica is not known to have, for the first page of the
+    /// layers that it has described; answered by `DeltaRead`. A driver that limits resync memory delays these.
     ReadDelta {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
         /// The chunk from which to read the blocks that differ on another replica.
         chunk: ChunkId,
-        /// The other replica's block checksums of the chunk; only local blocks that differ from them are read.
-        theirs: Sums,
+        /// What the other replica has.
+        theirs: Digests,
     },
     /// Find the blocks of a chunk that the local store cannot read, to repair them; answered by `UnreadableFound`.
     FindUnreadable {
@@ -189,7 +191,7 @@ pub enum Effect<D> {
         /// Another replica's intact data, which replaces the unreadable local blocks.
         data: D,
     },
-    /// Read a whole local chunk for a scrub and verify each block's checksum; answered by `Verified`.
+    /// Like `ReadDigests` for a scrub, which also needs the version and the unreadable blocks; answered by `Verified`.
     Verify {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
@@ -197,6 +199,8 @@ pub enum Effect<D> {
         chunk: ChunkId,
         /// The snapshot layer tree that says which layers count as merged; `None` if there is only layer 0.
         tree: Option<Arc<Tree>>,
+        /// The layer at which the page begins.
+        from: LayerId,
     },
     /// Report how the scrub of a chunk, started by `Event::Scrub`, ended.
     Scrubbed {

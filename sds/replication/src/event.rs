@@ -4,13 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::frame::TraceBytes;
-use pflex_proto::ids::{ChunkId, Epoch, Member, OperationId, Version, VolatilityId};
+use pflex_proto::ids::{ChunkId, DeviceId, Epoch, LayerId, Member, OperationId, Version, VolatilityId};
 
 use super::erasure::CodedEvent;
 use super::message::Message;
 use super::types::{
-    ChunkDelta, ClientKey, CoreConfig, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId, ReservationId,
-    Round, Sums, Trees, VerifiedChunk, VersionPage, WriteKind,
+    ChunkDelta, ClientKey, CoreConfig, Digests, EffectTicket, Extent, Head, LayerBlock, LiveLayer, RequestId,
+    ReservationId, Round, Trees, VerifiedChunk, VersionPage, WriteKind,
 };
 
 /// An admitted client write: session, IO token and checksums are already verified, local space is reserved.
@@ -135,7 +135,7 @@ pub enum Event<D> {
         no_space: bool,
     },
     /// All of this PG's chunks whose metadata the store cannot read (safety rule S13). Must precede the answer to any
-    /// effect that met such a chunk. `ReadSums` finds no blocks in it, `Verify` gets no answer, and other reads fail.
+    /// effect that met such a chunk. `ReadDigests` finds no blocks in it, `Verify` gets no answer, and other reads fail.
     Damaged(BTreeSet<ChunkId>),
     /// The local store has finished reading for a client, in answer to `Effect::Read`.
     ReadDone {
@@ -151,14 +151,14 @@ pub enum Event<D> {
         /// The PG's chunks that the local store listed, with their versions.
         page: VersionPage,
     },
-    /// A chunk's block checksums from the local store, in answer to `Effect::ReadSums`.
-    SumsRead {
+    /// A page of a chunk stack's digests from the local store, in answer to `Effect::ReadDigests`.
+    DigestsRead {
         /// The reconciliation, resync, repair or scrub attempt that this belongs to; older attempts are ignored.
         round: Round,
-        /// The chunk whose block checksums the local store has read.
+        /// The chunk that the local store has read.
         chunk: ChunkId,
-        /// The chunk's block checksums in the local store, for comparison with another replica's.
-        sums: Sums,
+        /// The local blocks, for comparison with another replica's.
+        digests: Digests,
     },
     /// The blocks in which another replica differs, read from the local store for `Effect::ReadDelta`.
     DeltaRead {
@@ -168,6 +168,8 @@ pub enum Event<D> {
         chunk: ChunkId,
         /// The local chunk version and the blocks in which the other replica differs; `None` if unreadable.
         delta: Option<ChunkDelta<D>>,
+        /// The layer at which the next page begins, if any is left.
+        next: Option<LayerId>,
     },
     /// The blocks that the local store cannot read, in answer to `Effect::FindUnreadable`.
     UnreadableFound {
@@ -201,6 +203,8 @@ pub enum Event<D> {
         chunk: ChunkId,
         /// An earlier scrub of this chunk already found that its replicas differ (`ScrubOutcome::Suspect`).
         confirmed: bool,
+        /// The device whose replica the operator has chosen, if they still differ (safety rule S43).
+        keep: Option<DeviceId>,
     },
     /// The result of verifying a local chunk's checksums for a scrub, in answer to `Effect::Verify`.
     Verified {
@@ -208,7 +212,7 @@ pub enum Event<D> {
         round: Round,
         /// The chunk whose checksums the local store verified for a scrub.
         chunk: ChunkId,
-        /// The scrubbed chunk's version, stored checksums and unreadable blocks in the local store.
+        /// The scrubbed chunk's version, digests and unreadable blocks in the local store.
         verified: VerifiedChunk,
     },
     /// Whether the local store reserved space for a new chunk, in answer to `Effect::Reserve`.

@@ -4,14 +4,11 @@
 //! (L8). A write names its target layer. Replicas may have merged layers differently, so messages about blocks refer to
 //! *live* layers, as defined by the tree sent with the request, and only those are compared (L10, L11).
 //!
-//! **Invariant:** nothing here applies to a volume tree that has only layer 0; its chunks are compared by plain
-//! checksums.
+//! **Invariant:** nothing here applies to a volume tree that has only layer 0.
 
 use std::sync::Arc;
 
 use pflex_base::cow_map::CowMap;
-use pflex_erasure::{BlockBitmap, StripeId};
-use pflex_proto::data::BLOCK_WORDS;
 use pflex_proto::ids::{ChunkId, LayerId, VtreeId};
 use pflex_proto::layer_tree::{LayerResolution, Tree, View};
 use pflex_proto::sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK;
@@ -97,46 +94,6 @@ impl LayerBlock {
     /// Returns the address of block `block` in a chunk's base snapshot layer (layer 0).
     pub const fn in_base_layer(block: u16) -> Self {
         Self { layer: LayerId(0), block }
-    }
-}
-
-/// Block checksums of one live layer of a chunk stack, including the layers merged into it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct LayerSums {
-    /// The snapshot layer of a chunk that these block checksums describe.
-    pub layer: LayerId,
-    /// Bitmap of the chunk's blocks that have data in this snapshot layer.
-    pub written: [u64; BLOCK_WORDS],
-    /// Bitmap of the chunk's blocks that this snapshot layer marks as zeros, hiding lower layers' data.
-    pub zeroed: [u64; BLOCK_WORDS],
-    /// The CRC32C of each block that has data in this snapshot layer of the chunk.
-    pub sums: Vec<u32>,
-    /// Which of the `written` blocks are in which stripe, by ascending id. Equal replicas agree on this too (E5).
-    pub stripes: Vec<(StripeId, BlockBitmap)>,
-}
-
-/// The block checksums by which replicas compare a chunk and all its snapshot layers.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Sums {
-    /// CRC32C of each block of layer 0; holes have the checksum of zeros. Empty if the chunk is absent (all zeros).
-    Plain(Vec<u32>),
-    /// A chunk's block checksums for each snapshot layer in use in this tree, in ascending layer order.
-    Layers(Arc<Tree>, Vec<LayerSums>),
-}
-
-impl Sums {
-    /// Returns whether there are no checksums, as for a chunk that is absent.
-    pub(super) fn is_empty(&self) -> bool {
-        match self {
-            Self::Plain(blocks) => blocks.is_empty(),
-            Self::Layers(_, layers) => layers.is_empty(),
-        }
-    }
-}
-
-impl Default for Sums {
-    fn default() -> Self {
-        Self::Plain(Vec::new())
     }
 }
 

@@ -31,6 +31,7 @@ macro_rules! planted {
 mod backoff;
 pub mod capacity;
 mod damage;
+pub mod digests;
 pub mod effect;
 pub mod erasure;
 pub mod event;

@@ -50,6 +50,11 @@ pub const LIST_PAGE: usize = 8192;
 /// never waits for a list. It also tracks at most this many chunks that it cannot copy.
 pub const RESYNC_BACKLOG: usize = 256;
 
+/// Maximum layers of a chunk stack that one message describes or copies.
+pub const PAGE_LAYERS: usize = 32;
+/// Maximum runs in a delta: one for each block of a page.
+pub const MAX_DELTA_RUNS: usize = PAGE_LAYERS * pflex_proto::sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK as usize;
+
 /// Chunks compared or copied concurrently per PG and peer: enough to hide a round trip, at most 4 MiB of memory.
 pub const SYNC_PARALLEL: usize = 4;
 

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use pflex_proto::ids::{ChunkId, Epoch, Member, PgId, Sequence, Version};
+use pflex_proto::ids::{ChunkId, Epoch, LayerId, Member, PgId, Sequence, Version};
 use pflex_proto::layer_tree::Tree;
 
 use super::erasure::ShardMessage;
 use super::types::{
-    ChunkDelta, ChunkEntry, ChunkRange, Extent, ListCursor, LiveLayer, OperationEntry, OperationSnapshot, OrderedWrite,
-    ReservationId, Round, Space, Sums, VerifiedChunk,
+    ChunkDelta, ChunkEntry, ChunkRange, Digests, Extent, LayerSelection, ListCursor, LiveLayer, OperationEntry,
+    OperationSnapshot, OrderedWrite, ReservationId, Round, Space, VerifiedChunk,
 };
 
 /// A message between two replicas of a PG, with its sender, receiver and epoch.
@@ -117,23 +117,25 @@ pub enum Body<D> {
         /// Another page of the replica's list of chunk versions follows this message.
         more: bool,
     },
-    /// The primary asks another replica for a chunk's block checksums, to find the blocks that differ.
-    SumsRequest {
+    /// The primary asks another replica for the digests of a chunk's blocks, to find those that differ.
+    DigestsRequest {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk whose block checksums the primary requests.
+        /// The chunk whose digests the primary requests.
         chunk: ChunkId,
         /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
+        /// The reply has the first page of these layers.
+        layers: LayerSelection,
     },
-    /// Reply to `SumsRequest`: a chunk's block checksums, from which the primary finds the blocks that differ.
-    Sums {
+    /// Reply to `DigestsRequest`. From the primary, it asks a secondary for a `Fix` instead (safety rule S43).
+    Digests {
         /// The attempt to bring a replica up to date that this message belongs to; older ones are ignored.
         round: Round,
-        /// The chunk whose block checksums the replica returns to the primary.
+        /// The chunk that the digests describe.
         chunk: ChunkId,
-        /// The replica's block checksums of the chunk, for the primary to compare with its own.
-        sums: Sums,
+        /// The sender's blocks, for the receiver to compare with its own.
+        digests: Digests,
     },
     /// Request to a secondary: apply this delta and replace the chunk's operation records (safety rules S1, S7).
     Fix {
@@ -264,7 +266,7 @@ pub enum Body<D> {
         /// The chunk whose unused space reservation the secondary is to release.
         chunk: ChunkId,
     },
-    /// Scrub request: read the whole chunk and verify each block's checksum.
+    /// Scrub request: read a page of the chunk stack, verify its checksums, and compute its digests.
     Verify {
         /// The attempt in which the primary reconciled the secondary; messages of older attempts are ignored.
         round: Round,
@@ -274,6 +276,8 @@ pub enum Body<D> {
         chunk: ChunkId,
         /// The primary's snapshot layer tree, if there may be layers above 0.
         tree: Option<Arc<Tree>>,
+        /// The layer at which the page begins.
+        from: LayerId,
     },
     /// Reply to `Verify`: what the secondary found when it read the chunk for a scrub.
     Verified {
@@ -283,7 +287,7 @@ pub enum Body<D> {
         scrub: Round,
         /// The chunk that the secondary read and verified for a scrub.
         chunk: ChunkId,
-        /// The chunk's version, stored checksums and unreadable blocks on the secondary.
+        /// The chunk's version, digests and unreadable blocks on the secondary.
         verified: VerifiedChunk,
     },
     /// Request: reserve block slots in layers above 0 before the write that needs them is ordered (layer rule L14).

@@ -241,26 +241,29 @@ impl<D: Clone> Pg<D> {
                 Role::Joiner(joiner) => joiner.on_listed(base, cx, round, page),
                 Role::Outside | Role::NoPrimary => {}
             },
-            (Event::SumsRead { chunk, .. }, Role::Secondary(secondary)) if base.damaged.contains(&chunk) => {
+            (Event::DigestsRead { chunk, .. }, Role::Secondary(secondary)) if base.damaged.contains(&chunk) => {
                 base.leaving |= !base.failed;
                 base.failed = true;
                 base.send(cx, secondary.primary(), Body::CannotApply);
             }
-            (Event::SumsRead { round, chunk, sums }, role) => {
+            (Event::DigestsRead { round, chunk, digests }, role) => {
                 let asked_by = match role {
                     Role::Secondary(secondary) if secondary.round() == round => Some(secondary.primary()),
                     Role::Joiner(joiner) if joiner.round() == round => {
-                        joiner.on_sums_read(chunk, &sums);
+                        joiner.on_digests_read(chunk, &digests);
                         joiner.primary()
                     }
                     Role::Secondary(_) | Role::Joiner(_) | Role::Primary(_) | Role::Outside | Role::NoPrimary => None,
                 };
                 if let Some(primary) = asked_by {
-                    base.send(cx, primary, Body::Sums { round, chunk, sums });
+                    base.send(cx, primary, Body::Digests { round, chunk, digests });
                 }
             }
-            (Event::DeltaRead { round, chunk, delta }, Role::Primary(primary)) => {
-                primary.on_delta(base, cx, round, chunk, delta);
+            (Event::DeltaRead { round, chunk, delta, next }, Role::Primary(primary)) => {
+                primary.on_delta(base, cx, (round, chunk), delta, next);
+            }
+            (Event::DeltaRead { round, chunk, delta: Some(delta), .. }, Role::Secondary(secondary)) => {
+                base.send(cx, secondary.primary(), Body::Fix { round, chunk, delta, operations: Vec::new() });
             }
             (Event::UnreadableFound { round, chunk, version, blocks }, Role::Primary(primary)) => {
                 primary.on_found(base, cx, (round, chunk), version, blocks);
@@ -277,8 +280,8 @@ impl<D: Clone> Pg<D> {
             (Event::BlocksRead { round, chunk, live_layer, extent, version, data }, Role::Primary(primary)) => {
                 primary.on_scrub_read(base, cx, (round, chunk), (live_layer, extent), version, data);
             }
-            (Event::Scrub { chunk, confirmed }, Role::Primary(primary)) => {
-                primary.on_scrub(base, cx, chunk, confirmed);
+            (Event::Scrub { chunk, confirmed, keep }, Role::Primary(primary)) => {
+                primary.on_scrub(base, cx, chunk, confirmed, keep);
             }
             (Event::Scrub { chunk, .. }, _) => {
                 cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Interrupted });

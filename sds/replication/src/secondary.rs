@@ -29,7 +29,7 @@ pub(super) struct Secondary {
     /// The chunk that the primary has locked for a scrub repair. Cleared by the next write to the chunk or by a
     /// reconnect, so that a late `Fix` from a broken connection cannot undo later writes.
     repairing: Option<ChunkId>,
-    /// Chunk stacks whose checksums were sent to the primary during reconciliation, until their delta arrives.
+    /// Chunk stacks whose digests were sent to the primary during reconciliation, until their delta arrives.
     compared: BTreeSet<ChunkId>,
 }
 
@@ -90,12 +90,15 @@ impl Secondary {
                 base.clear_gates();
                 cx.emit(Effect::ListVersions { round, above: Some(base.committed), range: ChunkRange::ALL });
             }
-            Body::SumsRequest { round, chunk, tree } if round == self.round => {
+            Body::DigestsRequest { round, chunk, tree, layers } if round == self.round => {
                 self.repairing = Some(chunk);
                 if !self.opened && tree.is_some() {
                     self.compared.insert(chunk);
                 }
-                cx.emit(Effect::ReadSums { round, chunk, tree });
+                cx.emit(Effect::ReadDigests { round, chunk, tree, layers });
+            }
+            Body::Digests { round, chunk, digests } if round == self.round && self.opened => {
+                cx.emit(Effect::ReadDelta { round, chunk, theirs: digests });
             }
             Body::Fix { round, chunk, delta, operations }
                 if round == self.round && (!self.opened || self.repairing == Some(chunk)) =>
@@ -149,8 +152,8 @@ impl Secondary {
                 self.grant = id;
                 base.hold_grant(cx, id, space);
             }
-            Body::Verify { round, scrub, chunk, tree } if round == self.round && self.opened => {
-                cx.emit(Effect::Verify { round: scrub, chunk, tree });
+            Body::Verify { round, scrub, chunk, tree, from } if round == self.round && self.opened => {
+                cx.emit(Effect::Verify { round: scrub, chunk, tree, from });
             }
             Body::Blocks { round, chunk, live_layer, extent, version: Some(version), data: Some(data) }
                 if round == self.round && self.opened =>
@@ -163,7 +166,7 @@ impl Secondary {
             }
             // Ignore messages of another reconciliation attempt, and those meant for a primary or joiner.
             Body::Collect { .. }
-            | Body::SumsRequest { .. }
+            | Body::DigestsRequest { .. }
             | Body::Fix { .. }
             | Body::Open { .. }
             | Body::Write { .. }
@@ -187,7 +190,7 @@ impl Secondary {
             | Body::VersionList { .. }
             | Body::ListMore { .. }
             | Body::VersionPage { .. }
-            | Body::Sums { .. }
+            | Body::Digests { .. }
             | Body::Fixed { .. }
             | Body::Opened { .. }
             | Body::ChunkSynced { .. }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pflex_erasure::BlockBitmap;
 use pflex_proto::frame::TraceBytes;
 use pflex_proto::ids::{
     ChunkId, DeviceId, Epoch, LayerId, Member, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId,
@@ -12,7 +13,8 @@ use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE};
 use super::erasure::{CodedBlocks, Coding};
 pub use super::{
     capacity::{blocks::ReservationId, grants::Space},
-    layers::{Head, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, Trees},
+    digests::{BlockState, Digest, Digests, LayerSelection},
+    layers::{Head, LayerBlock, LiveLayer, RunContent, Trees},
     version_lists::{ChunkRange, ListCursor, VersionPage},
 };
 
@@ -223,14 +225,14 @@ pub struct ChunkEntry {
     pub version: Option<Version>,
 }
 
-/// The result of reading a whole chunk on one replica and verifying each block's checksum.
+/// The result of reading a page of a chunk stack on one replica for a scrub.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct VerifiedChunk {
     /// The scrubbed chunk's version on this replica; `None` if it is absent or only partly resynced.
     pub version: Option<Version>,
-    /// The block checksums that this replica stores for the scrubbed chunk.
-    pub sums: Sums,
-    /// The scrubbed chunk's blocks that this replica cannot read, in ascending order.
+    /// What this replica has read.
+    pub digests: Digests,
+    /// The page's blocks that this replica cannot read, in ascending order.
     pub bad: Vec<LayerBlock>,
 }
 
@@ -241,7 +243,7 @@ pub enum ScrubOutcome {
     Checked(ScrubFindings),
     /// The chunk is being written or changed during the scrub; scrub it again later.
     Busy,
-    /// The replicas appear to differ; scrub again later to confirm.
+    /// The replicas appear to differ, or one was just copied over another; scrub again later to confirm.
     Suspect,
     /// The scrub could not run or finish, for example because a replica is unreachable or the primary changed.
     Interrupted,
@@ -257,6 +259,10 @@ pub struct ScrubFindings {
     /// Number of secondaries that differ from the primary. Critical, because in-sync replicas must be identical
     /// (invariant I4).
     pub differing: usize,
+    /// The blocks of the chunk in which they differ, in any layer.
+    pub differing_blocks: BlockBitmap,
+    /// Whether the content was compared. A secondary of release 0.6.0 gives no digests.
+    pub is_compared: bool,
 }
 
 /// Consecutive blocks of one snapshot layer of a chunk, sent to a replica on which they differ.
@@ -282,7 +288,7 @@ pub struct ChunkDelta<D> {
     pub tree: Option<Arc<Tree>>,
     /// The chunk's blocks in which another replica differs from the primary, in ascending order.
     pub runs: Vec<BlockRun<D>>,
-    /// More blocks of the chunk differ between the two replicas than fit into this message.
+    /// Further parts of the chunk follow, so the receiver must not set the version yet.
     pub more: bool,
 }
 

@@ -61,6 +61,7 @@ views! {
         fn start_small_read(read: SmallRead) -> bool;
         fn next_small_read() -> Option<(SmallRead, SmallOutcome)>;
         fn take_changed_chunks() -> Option<Vec<ChunkId>>;
+        fn note_compared(id: ChunkId);
     }
     /// Reserves space for the writes of clients.
     Reservations {

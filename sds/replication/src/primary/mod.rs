@@ -14,7 +14,7 @@ pub(super) mod stream;
 pub(super) mod window;
 pub(super) mod writes;
 
-use pflex_proto::ids::{ChunkId, Member};
+use pflex_proto::ids::{ChunkId, LayerId, Member};
 
 use super::{
     capacity::{blocks::BlockReservations, chunks::ChunkReservations, grants::Grant},
@@ -40,7 +40,7 @@ use writes::{reply_written, resend};
 /// The state of a PG's primary replica during one configuration epoch.
 #[derive(Debug)]
 pub(super) struct Primary<D> {
-    pub(super) phase: Phase,
+    pub(super) phase: Phase<D>,
     /// The primary's write stream to each secondary; empty until the replicas are reconciled for the new epoch.
     pub(super) secondaries: Vec<WriteStream>,
     pub(super) resync: Option<Resync>,
@@ -60,10 +60,10 @@ pub(super) struct Primary<D> {
 
 /// How far a PG's primary has got in its epoch, from reconciling the replicas to serving clients.
 #[derive(Debug)]
-pub(super) enum Phase {
+pub(super) enum Phase<D> {
     /// Reconciling replicas and waiting for the old primary's read leases to end; requests are rejected (safety rules
     /// S1, S6).
-    Opening(Reconcile),
+    Opening(Reconcile<D>),
     /// The primary serves client requests.
     Serving,
 }
@@ -191,8 +191,11 @@ impl<D: Clone> Primary<D> {
             (Body::Verified { round, scrub, chunk, verified }, Some(secondary)) if round == secondary.round => {
                 self.on_verified(base, cx, Some(from), (scrub, chunk), verified);
             }
-            (Body::Sums { round, chunk, sums }, Some(secondary)) if round == secondary.round => {
-                self.on_scrub_sums(base, cx, from, chunk, sums);
+            (Body::Digests { round, chunk, digests }, Some(secondary)) if round == secondary.round => {
+                self.on_scrub_digests(base, cx, from, chunk, digests);
+            }
+            (Body::Fix { round, chunk, delta, .. }, Some(secondary)) if round == secondary.round => {
+                self.on_chosen_blocks(base, cx, from, chunk, delta);
             }
             (Body::Fixed { round, chunk }, Some(secondary)) if round == secondary.round => {
                 self.on_scrub_fixed(base, cx, from, chunk);
@@ -269,19 +272,19 @@ impl<D: Clone> Primary<D> {
         &mut self,
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        round: Round,
-        chunk: ChunkId,
+        (round, chunk): (Round, ChunkId),
         delta: Option<ChunkDelta<D>>,
+        next: Option<LayerId>,
     ) {
         if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), delta.as_ref()) {
             return;
         }
         match (&mut self.phase, delta) {
             _ if base.failed => {}
-            (Phase::Opening(reconcile), Some(delta)) => reconcile.on_delta(base, cx, round, chunk, delta),
+            (Phase::Opening(reconcile), Some(delta)) => reconcile.on_delta(base, cx, (round, chunk), delta, next),
             (Phase::Serving, Some(delta)) => {
                 if let Some(resync) = &mut self.resync {
-                    resync.on_delta(base, cx, round, chunk, delta);
+                    resync.on_delta(base, cx, (round, chunk), delta, next);
                 }
             }
             // A primary cannot reconcile a chunk that it cannot read, so another replica should take over.

@@ -7,21 +7,24 @@
 //! The primary compares its own list page by page. It holds each secondary's whole list, which is short: a secondary's
 //! watermark trails its writes by about a second.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
-use pflex_proto::ids::{ChunkId, Member, Sequence, Version};
+use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence, Version};
+use pflex_proto::layer_tree::Tree;
 
 use crate::{
+    digests::{LayerSelection, may_have_merged},
     effect::Effect,
-    limits::{RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL},
+    layers::MAX_DIVERGENCE,
+    limits::{MAX_DELTA_RUNS, RESTART_TIMEOUT, SECONDARY_TIMEOUT, SYNC_PARALLEL},
     message::Body,
     state::{Cx, ReplicaState},
-    types::{ChunkDelta, ChunkEntry, ChunkRange, Round, Time, VersionPage},
+    types::{BlockRun, ChunkDelta, ChunkEntry, ChunkRange, Round, Time, VersionPage},
 };
 
 /// A new primary's progress in making one secondary identical to itself.
 #[derive(Debug)]
-struct Peer {
+struct Peer<D> {
     member: Member,
     round: Round,
     stage: PeerStage,
@@ -32,10 +35,21 @@ struct Peer {
     watermark: Sequence,
     versions: HashMap<ChunkId, Option<Version>>,
     to_fix: Vec<ChunkId>,
-    /// Chunks being compared: `true` while waiting for the peer, `false` while waiting for the local store.
-    fixing: HashMap<ChunkId, bool>,
+    fixing: HashMap<ChunkId, Comparison<D>>,
     /// The secondary differs in one chunk by more than fits into one message and one journal record (layer rule L9).
     has_diverged: bool,
+}
+
+/// The comparison of one chunk stack. Its pages make one delta, which the secondary applies atomically.
+#[derive(Debug)]
+struct Comparison<D> {
+    /// Otherwise the local store must act next.
+    awaits_peer: bool,
+    tree: Option<Arc<Tree>>,
+    /// The layer at which the current page begins.
+    from: LayerId,
+    /// What differs in the earlier pages.
+    runs: Vec<BlockRun<D>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -57,14 +71,14 @@ enum OwnListing {
 
 /// A primary's state while it makes the in-sync replicas identical at the start of an epoch.
 #[derive(Debug)]
-pub(crate) struct Reconcile {
-    peers: Vec<Peer>,
+pub(crate) struct Reconcile<D> {
+    peers: Vec<Peer<D>>,
     own: OwnListing,
 }
 
-impl Reconcile {
+impl<D: Clone> Reconcile<D> {
     /// Starts making the secondaries `others` identical to the primary, at the start of an epoch.
-    pub(crate) fn start<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
+    pub(crate) fn start(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, others: &[Member]) -> Self {
         let peers = others.iter().map(|member| Peer::new(*member, cx.now)).collect();
         let mut reconcile = Self { peers, own: OwnListing::Waiting };
         reconcile.restart(base, cx);
@@ -72,7 +86,7 @@ impl Reconcile {
     }
 
     /// Starts over with all secondaries: what one reported before its connection broke may be stale.
-    fn restart<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+    fn restart(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         self.own = OwnListing::Waiting;
         for peer in &mut self.peers {
             *peer = Peer::new(peer.member, cx.now);
@@ -81,13 +95,13 @@ impl Reconcile {
         self.list_own(base, cx);
     }
 
-    pub(crate) fn on_connected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(crate) fn on_connected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if self.peers.iter().any(|peer| peer.member == member) {
             self.restart(base, cx);
         }
     }
 
-    pub(crate) fn on_disconnected<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
+    pub(crate) fn on_disconnected(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, member: Member) {
         if self.peers.iter().any(|peer| peer.member == member) {
             self.restart(base, cx);
         }
@@ -96,15 +110,15 @@ impl Reconcile {
     /// Returns a secondary that has timed out. A newly restarted primary waits longer and lets the MDM remove them:
     /// they may know that its files are stale (safety rule S26), and hosts do not boot simultaneously after a power
     /// loss.
-    pub(crate) fn timed_out<D: Clone>(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> Option<Member> {
+    pub(crate) fn timed_out(&self, base: &ReplicaState<D>, cx: &Cx<'_, D>) -> Option<Member> {
         let timeout = if base.caught_up { SECONDARY_TIMEOUT } else { RESTART_TIMEOUT };
-        let is_awaited = |peer: &&Peer| match peer.stage {
+        let is_awaited = |peer: &&Peer<D>| match peer.stage {
             PeerStage::Unreached | PeerStage::Collecting | PeerStage::Opening => true,
             // A slow local store must not count as a peer timeout.
-            PeerStage::Fixing => peer.fixing.values().any(|theirs| *theirs),
+            PeerStage::Fixing => peer.fixing.values().any(|comparison| comparison.awaits_peer),
             PeerStage::Collected | PeerStage::Opened => false,
         };
-        let late = |peer: &&Peer| cx.is_overdue(peer.member, peer.awaiting_since, timeout);
+        let late = |peer: &&Peer<D>| cx.is_overdue(peer.member, peer.awaiting_since, timeout);
         self.peers.iter().filter(is_awaited).find(late).map(|peer| peer.member)
     }
 
@@ -115,7 +129,7 @@ impl Reconcile {
 
     /// Returns a replica whose highest sequence is below some replica's watermark, so that it lacks committed writes
     /// (safety rule S26). It restarted from older files and must not be compared with.
-    pub(crate) fn lost_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
+    pub(crate) fn lost_writes(&self, base: &ReplicaState<D>) -> Option<Member> {
         planted!(TrustOldFiles => return None);
         if !self.is_collected() {
             return None;
@@ -130,7 +144,7 @@ impl Reconcile {
     /// Returns a secondary with a higher sequence than this newly restarted primary (safety rule S26). Any in-sync
     /// replica may be primary, and one with stale files has fewer writes, even if no replica knows yet that the missing
     /// ones committed.
-    pub(crate) fn peer_with_newer_writes<D: Clone>(&self, base: &ReplicaState<D>) -> Option<Member> {
+    pub(crate) fn peer_with_newer_writes(&self, base: &ReplicaState<D>) -> Option<Member> {
         planted!(TrustOldFiles => return None);
         if !self.is_collected() || base.caught_up {
             return None;
@@ -152,10 +166,10 @@ impl Reconcile {
         all.then(|| self.peers.iter().map(|peer| (peer.member, peer.round)).collect())
     }
 
-    /// Returns whether this reconciliation has asked the store for that delta.
+    /// Returns the secondary for which this reconciliation has asked the store for that delta.
     #[cfg(test)]
-    pub(crate) fn awaits_delta(&self, round: Round, chunk: ChunkId) -> bool {
-        self.peers.iter().any(|peer| peer.round == round && peer.fixing.contains_key(&chunk))
+    pub(crate) fn awaiting_delta(&self, round: Round, chunk: ChunkId) -> Option<Member> {
+        self.peers.iter().find(|peer| peer.round == round && peer.fixing.contains_key(&chunk)).map(|peer| peer.member)
     }
 
     /// Returns the number of chunks that the new primary has yet to compare with its secondaries.
@@ -163,13 +177,7 @@ impl Reconcile {
         self.peers.iter().map(|peer| peer.to_fix.len() + peer.fixing.len()).sum()
     }
 
-    pub(crate) fn on_message<D: Clone>(
-        &mut self,
-        base: &mut ReplicaState<D>,
-        cx: &mut Cx<'_, D>,
-        from: Member,
-        body: &Body<D>,
-    ) {
+    pub(crate) fn on_message(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, from: Member, body: &Body<D>) {
         let Some(peer) = self.peers.iter_mut().find(|peer| base.is_same(peer.member, from)) else { return };
         match body {
             Body::VersionList { round, highest, watermark, entries, more }
@@ -183,11 +191,14 @@ impl Reconcile {
                     self.list_own(base, cx);
                 }
             }
-            Body::Sums { round, chunk, sums } if *round == peer.round && peer.fixing.contains_key(chunk) => {
-                peer.awaiting_since = cx.now;
-                peer.fixing.insert(*chunk, false);
-                let (round, chunk, theirs) = (*round, *chunk, sums.clone());
-                cx.emit(Effect::ReadDelta { round, chunk, theirs });
+            Body::Digests { round, chunk, digests } if *round == peer.round => {
+                if let Some(comparison) = peer.fixing.get_mut(chunk)
+                    && let Some(theirs) = digests.clone().answering(&LayerSelection::starting_at(comparison.from))
+                {
+                    peer.awaiting_since = cx.now;
+                    comparison.awaits_peer = false;
+                    cx.emit(Effect::ReadDelta { round: *round, chunk: *chunk, theirs });
+                }
             }
             Body::Fixed { round, chunk } if *round == peer.round && peer.fixing.remove(chunk).is_some() => {
                 peer.awaiting_since = cx.now;
@@ -202,7 +213,7 @@ impl Reconcile {
 
     /// Lists the primary's chunks once all watermarks are known and all its writes are durable: an operation whose
     /// write could still fail here must not enter another replica's table (safety rule S7).
-    pub(crate) fn list_own<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+    pub(crate) fn list_own(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let durable = base.durable >= base.issued;
         if self.is_collected()
             && durable
@@ -220,7 +231,7 @@ impl Reconcile {
 
     /// Compares a page of the primary's list with each secondary's. Returns `false` if a local chunk is unsynced, so
     /// that this replica must not be primary. Only a forced promotion leads to that, and it accepts the chunk as it is.
-    pub(crate) fn on_listed<D: Clone>(
+    pub(crate) fn on_listed(
         &mut self,
         base: &mut ReplicaState<D>,
         cx: &mut Cx<'_, D>,
@@ -263,29 +274,46 @@ impl Reconcile {
         true
     }
 
-    pub(crate) fn on_delta<D: Clone>(
+    pub(crate) fn on_delta(
         &mut self,
         base: &ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        round: Round,
-        chunk: ChunkId,
-        delta: ChunkDelta<D>,
+        (round, chunk): (Round, ChunkId),
+        mut delta: ChunkDelta<D>,
+        next: Option<LayerId>,
     ) {
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.round == round) else { return };
-        if let Some(theirs) = peer.fixing.get_mut(&chunk) {
-            if delta.more {
-                peer.has_diverged = true;
-                return;
-            }
-            *theirs = true;
+        let Some(comparison) = peer.fixing.get_mut(&chunk) else { return };
+        comparison.runs.append(&mut delta.runs);
+        // The pages must all describe the primary's layers as they were at one moment.
+        if comparison.from != LayerId(0) && may_have_merged(comparison.tree.as_ref(), base.tree_of(chunk).as_ref()) {
             peer.awaiting_since = cx.now;
-            let operations = base.operations.entries_for(chunk);
-            base.send(cx, peer.member, Body::Fix { round, chunk, delta, operations });
+            return peer.begin_comparison(base, cx, chunk);
         }
+        let data = comparison.runs.iter().filter(|run| run.content.data().is_some());
+        if data.map(|run| u32::from(run.blocks)).sum::<u32>() > MAX_DIVERGENCE || comparison.runs.len() > MAX_DELTA_RUNS
+        {
+            peer.has_diverged = true;
+            return;
+        }
+        comparison.awaits_peer = true;
+        peer.awaiting_since = cx.now;
+        let request = match next {
+            Some(next) => {
+                comparison.from = next;
+                let layers = LayerSelection::starting_at(next);
+                Body::DigestsRequest { round, chunk, tree: comparison.tree.clone(), layers }
+            }
+            None => {
+                delta.runs = std::mem::take(&mut comparison.runs);
+                Body::Fix { round, chunk, delta, operations: base.operations.entries_for(chunk) }
+            }
+        };
+        base.send(cx, peer.member, request);
     }
 }
 
-impl Peer {
+impl<D: Clone> Peer<D> {
     fn new(member: Member, now: Time) -> Self {
         Self {
             member,
@@ -301,7 +329,7 @@ impl Peer {
         }
     }
 
-    fn collect<D: Clone>(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+    fn collect(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if base.is_connected(self.member) {
             self.round = base.next_round();
             self.stage = PeerStage::Collecting;
@@ -329,12 +357,19 @@ impl Peer {
         self.to_fix.sort_unstable();
     }
 
-    fn fix_next<D: Clone>(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
+    fn begin_comparison(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId) {
+        let tree = base.tree_of(chunk);
+        let comparison = Comparison { awaits_peer: true, tree: tree.clone(), from: LayerId(0), runs: Vec::new() };
+        self.fixing.insert(chunk, comparison);
+        let layers = LayerSelection::ALL;
+        base.send(cx, self.member, Body::DigestsRequest { round: self.round, chunk, tree, layers });
+    }
+
+    fn fix_next(&mut self, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
         while self.fixing.len() < SYNC_PARALLEL
             && let Some(chunk) = self.to_fix.pop()
         {
-            self.fixing.insert(chunk, true);
-            base.send(cx, self.member, Body::SumsRequest { round: self.round, chunk, tree: base.tree_of(chunk) });
+            self.begin_comparison(base, cx, chunk);
         }
         if self.fixing.is_empty() && self.stage == PeerStage::Fixing {
             self.stage = PeerStage::Opening;

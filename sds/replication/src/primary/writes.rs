@@ -175,7 +175,7 @@ impl<D: Clone> Primary<D> {
             secondary.send_write(base, cx, &write);
         }
         if let Some(join) = &mut self.resync
-            && join.forward(chunk) == Forward::Yes
+            && join.forward(chunk, layer) == Forward::Yes
         {
             join.stream.send_write(base, cx, &write);
         }

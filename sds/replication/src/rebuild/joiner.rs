@@ -19,7 +19,7 @@ use crate::{
     replica::clear_failure,
     state::{Cx, ReplicaState},
     types::{
-        ChunkDelta, ChunkRange, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, Sums, VersionPage,
+        ChunkDelta, ChunkRange, Digests, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, VersionPage,
         WriteKind,
     },
 };
@@ -36,7 +36,7 @@ pub(crate) struct Joiner<D> {
     /// The space reservations for the waiting chunks' blocks in snapshot layers above 0 (layer rule L14).
     block_reservations: BTreeMap<ChunkId, ReservationId>,
     reserved: bool,
-    /// Chunk stacks whose checksums were sent to the primary, until their last delta is applied.
+    /// Chunk stacks whose digests were sent to the primary, until their last delta is applied.
     compared: BTreeSet<ChunkId>,
     /// Chunks whose next resync step waits for a store change to become durable, in ticket order.
     steps: VecDeque<(EffectTicket, Step<D>)>,
@@ -93,11 +93,11 @@ impl<D: Clone> Joiner<D> {
                 let (above, range) = (list_lower_bound(base.committed), ChunkRange::after(from));
                 cx.emit(Effect::ListVersions { round, above, range });
             }
-            Body::SumsRequest { round, chunk, tree } if round == self.round => {
+            Body::DigestsRequest { round, chunk, tree, layers } if round == self.round => {
                 if tree.is_some() {
                     self.compared.insert(chunk);
                 }
-                cx.emit(Effect::ReadSums { round, chunk, tree });
+                cx.emit(Effect::ReadDigests { round, chunk, tree, layers });
             }
             Body::SyncChunk { round, chunk, delta } if round == self.round => self.on_chunk(base, cx, chunk, delta),
             Body::Write { round, previous, committed: _, write } if round == self.round => {
@@ -117,7 +117,7 @@ impl<D: Clone> Joiner<D> {
             }
             // Ignore messages of another resync attempt, and those meant for a primary or secondary.
             Body::JoinStart { .. }
-            | Body::SumsRequest { .. }
+            | Body::DigestsRequest { .. }
             | Body::SyncChunk { .. }
             | Body::Write { .. }
             | Body::JoinEnd { .. }
@@ -141,7 +141,7 @@ impl<D: Clone> Joiner<D> {
             | Body::VersionList { .. }
             | Body::ListMore { .. }
             | Body::VersionPage { .. }
-            | Body::Sums { .. }
+            | Body::Digests { .. }
             | Body::Fixed { .. }
             | Body::Opened { .. }
             | Body::ChunkSynced { .. }
@@ -194,8 +194,8 @@ impl<D: Clone> Joiner<D> {
     }
 
     /// Stops tracking a chunk stack that has no layers to merge, because the primary may never send a delta for it.
-    pub(crate) fn on_sums_read(&mut self, chunk: ChunkId, sums: &Sums) {
-        if sums.is_empty() {
+    pub(crate) fn on_digests_read(&mut self, chunk: ChunkId, digests: &Digests) {
+        if digests.is_empty() {
             self.compared.remove(&chunk);
         }
     }

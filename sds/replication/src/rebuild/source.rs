@@ -7,7 +7,7 @@
 //! durable, the primary proposes to add it.
 //!
 //! A chunk stack with layers is pre-copied without a lock, in individually acknowledged parts. It is then locked to
-//! copy what was written meanwhile, and the version is set last.
+//! compare the layers that were written meanwhile, and the version is set last.
 //!
 //! Each chunk needs a permit from the driver, which throttles resync (the SDS's `ResyncThrottle`). The permit is
 //! obtained before the chunk is locked, so a write never waits for a permit.
@@ -19,11 +19,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use pflex_proto::ids::{ChunkId, Member, Sequence};
+use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
 
-use super::comparison::ListComparison;
+use super::{
+    chunk_copy::{ChunkCopy, WaitingFor},
+    comparison::ListComparison,
+};
 use crate::{
     backoff::Backoff,
+    digests::may_have_merged,
     effect::Effect,
     limits::{JOINER_TIMEOUT, SYNC_PARALLEL},
     message::Body,
@@ -42,29 +46,6 @@ pub(crate) enum Forward {
     No,
     /// The resyncing replica already has the chunk, so the write must be forwarded to it.
     Yes,
-}
-
-/// The progress of copying one chunk to a replica under resync.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct ChunkCopy {
-    waiting_for: WaitingFor,
-    /// The chunk stack is being pre-copied. With layers it may hold 64 MiB or more, so it is copied while writes
-    /// continue, and locked only to copy what they changed.
-    precopy: bool,
-    /// More blocks of the chunk differ than the last resync message contained.
-    more: bool,
-    /// The number of messages sent so far to copy this chunk to the replica under resync.
-    parts: u32,
-}
-
-/// Maximum parts to pre-copy. If clients write faster than the copy, the rest is copied under the lock.
-const MAX_PRECOPY_PARTS: u32 = 1024;
-
-/// Which side must act next on a chunk. A slow local store must not count as a joiner timeout.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum WaitingFor {
-    Joiner,
-    OwnStore,
 }
 
 #[derive(Debug)]
@@ -115,8 +96,8 @@ pub(crate) struct Resync {
     too_large: BTreeSet<ChunkId>,
     /// Chunks that the primary could not read for the resync and has already tried to repair.
     repaired: BTreeSet<ChunkId>,
-    /// Chunks that the resync has copied once without locking them, so that only recent writes remain to be copied.
-    precopied: BTreeSet<ChunkId>,
+    /// Chunks that the resync has copied once without locking them, each with the layers written since it began.
+    precopied: BTreeMap<ChunkId, BTreeSet<LayerId>>,
     /// The number of further chunks that the rebuild throttle allows to be copied.
     permits: usize,
 }
@@ -137,7 +118,7 @@ impl Resync {
             backoff: Backoff::default(),
             too_large: BTreeSet::new(),
             repaired: BTreeSet::new(),
-            precopied: BTreeSet::new(),
+            precopied: BTreeMap::new(),
             permits: 0,
         }
     }
@@ -217,7 +198,8 @@ impl Resync {
 
     /// Decides whether to forward a write that is about to be ordered. Writes to a chunk that is being copied wait in
     /// `ChunkLocks` and do not get here, except during pre-copy.
-    pub(crate) fn forward(&mut self, chunk: ChunkId) -> Forward {
+    pub(crate) fn forward(&mut self, chunk: ChunkId, layer: LayerId) -> Forward {
+        self.note_written(chunk, layer);
         if !self.comparison.on_write(chunk) || self.skipped.is_some() {
             return Forward::No;
         }
@@ -234,6 +216,16 @@ impl Resync {
         }
     }
 
+    /// Remembers a layer that the locked pass over a pre-copied chunk stack must compare again.
+    fn note_written(&mut self, chunk: ChunkId, layer: LayerId) {
+        planted!(ForgetWritesDuringPrecopy => return);
+        let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
+        let written = syncing.get_mut(&chunk).map(|copying| &mut copying.written);
+        if let Some(written) = written.or(self.precopied.get_mut(&chunk)) {
+            written.insert(layer);
+        }
+    }
+
     /// Handles a message from the replica under resync. Returns a chunk to unlock, if any.
     pub(crate) fn on_message<D: Clone>(
         &mut self,
@@ -247,32 +239,31 @@ impl Resync {
             (Body::VersionPage { round: of, watermark, range, entries }, _) if *of == round => {
                 self.comparison.on_joiner_page(base, cx, *watermark, *range, entries);
             }
-            (Body::Sums { round: of, chunk, sums }, ResyncStage::Syncing { syncing, .. })
+            (Body::Digests { round: of, chunk, digests }, ResyncStage::Syncing { syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>
             {
                 // A full joiner would reject a chunk that it lacks, so do not read and send the rest of the PG.
                 if let Some(Skipped { stall: stall @ ResyncStall::NoSpace { .. }, .. }) = self.skipped
-                    && sums.is_empty()
+                    && digests.is_empty()
                 {
                     return self.defer_chunk(base, cx, locks, *chunk, stall).then_some(*chunk);
                 }
-                syncing.entry(*chunk).and_modify(|copying| copying.waiting_for = WaitingFor::OwnStore);
+                let theirs = syncing.get_mut(chunk)?.on_digests(digests.clone())?;
                 self.awaiting_since = awaits_joiner(syncing).then_some(cx.now);
-                cx.emit(Effect::ReadDelta { round, chunk: *chunk, theirs: sums.clone() });
+                cx.emit(Effect::ReadDelta { round, chunk: *chunk, theirs });
             }
             (Body::ChunkSynced { round: of, chunk }, ResyncStage::Syncing { needs, syncing, .. })
                 if *of == round && syncing.contains_key(chunk) =>
             {
-                let ChunkCopy { precopy, more, parts, .. } = syncing[chunk];
-                if more && !(precopy && parts >= MAX_PRECOPY_PARTS) {
+                if !syncing[chunk].has_sent_all {
                     self.awaiting_since = Some(cx.now);
                     self.compare_again(base, cx, round, *chunk);
                     return None;
                 }
-                syncing.remove(chunk);
+                let ChunkCopy { precopy, written, .. } = syncing.remove(chunk)?;
                 if precopy {
                     needs.insert(*chunk);
-                    self.precopied.insert(*chunk);
+                    self.precopied.insert(*chunk, written);
                     // The final copy of this chunk, under its lock, reuses the throttle permit of the pre-copy.
                     self.permits += 1;
                 }
@@ -342,13 +333,13 @@ impl Resync {
             self.permits -= 1;
             needs.remove(&chunk);
             let tree = base.tree_of(chunk);
-            let precopy = !self.precopied.remove(&chunk) && tree.is_some();
-            syncing.insert(chunk, ChunkCopy { waiting_for: WaitingFor::Joiner, precopy, more: false, parts: 0 });
-            if !precopy {
+            let mut copying = ChunkCopy::new(tree.is_some(), self.precopied.remove(&chunk));
+            if !copying.precopy {
                 locks.lock(chunk, LockReason::Syncing);
             }
             self.awaiting_since.get_or_insert(cx.now);
-            base.send(cx, member, Body::SumsRequest { round, chunk, tree });
+            base.send(cx, member, copying.request(round, chunk, tree));
+            syncing.insert(chunk, copying);
         }
         if needs.len() < base.resync_backlog {
             self.comparison.advance(base, cx, member, round);
@@ -410,7 +401,7 @@ impl Resync {
         round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
     }
 
-    /// Asks the resyncing replica for a chunk's checksums again, to copy its next part or after a local repair.
+    /// Asks the resyncing replica for a chunk's digests again, to copy its next part or after a local repair.
     pub(crate) fn compare_again<D: Clone>(
         &mut self,
         base: &ReplicaState<D>,
@@ -422,9 +413,8 @@ impl Resync {
         if round == self.stream.round
             && let Some(copying) = syncing.get_mut(&chunk)
         {
-            copying.waiting_for = WaitingFor::Joiner;
             self.awaiting_since.get_or_insert(cx.now);
-            base.send(cx, self.stream.member, Body::SumsRequest { round, chunk, tree: base.tree_of(chunk) });
+            base.send(cx, self.stream.member, copying.request(round, chunk, base.tree_of(chunk)));
         }
     }
 
@@ -461,17 +451,17 @@ impl Resync {
         &mut self,
         base: &ReplicaState<D>,
         cx: &mut Cx<'_, D>,
-        round: Round,
-        chunk: ChunkId,
+        (round, chunk): (Round, ChunkId),
         mut delta: ChunkDelta<D>,
+        next: Option<LayerId>,
     ) {
         let ResyncStage::Syncing { syncing, .. } = &mut self.stage else { return };
         if round == self.stream.round
             && let Some(copying) = syncing.get_mut(&chunk)
         {
-            (copying.waiting_for, copying.more, copying.parts) = (WaitingFor::Joiner, delta.more, copying.parts + 1);
+            copying.on_delta(next, may_have_merged(delta.tree.as_ref(), base.tree_of(chunk).as_ref()));
             // The resyncing replica treats the chunk as incomplete until the final, locked copy pass (safety rule S10).
-            delta.more |= copying.precopy;
+            delta.more = copying.precopy || !copying.has_sent_all;
             self.awaiting_since.get_or_insert(cx.now);
             base.send(cx, self.stream.member, Body::SyncChunk { round, chunk, delta });
         }

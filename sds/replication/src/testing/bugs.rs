@@ -28,6 +28,9 @@ pub enum Bug {
     JoinerNotAwaited,
     /// Injected bug: the resync of an unresponsive replica is never aborted (safety rule S10).
     KeepUnresponsiveJoiner,
+    /// Injected bug: a resync does not compare the layers again that were written during its pre-copy (safety rule
+    /// S10).
+    ForgetWritesDuringPrecopy,
     /// Injected bug: a secondary applies writes although it has missed an earlier one (safety rule S4).
     AcceptGap,
     /// Injected bug: writes are acknowledged when they are durable on the primary alone (safety rule S4).

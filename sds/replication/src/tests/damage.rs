@@ -41,7 +41,7 @@ fn the_last_replica_fails_only_the_requests_that_need_a_damaged_chunk() {
     let mut harness = Harness::primary(&[]);
     assert_eq!(damage(&mut harness, &[0]), []);
     assert_eq!(answers(&harness.write(1, |_| {})), [(1, Outcome::Refused(PgRejection::Unreadable))]);
-    let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false });
+    let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None });
     assert!(matches!(out[..], [Effect::Unreadable { .. }, Effect::Scrubbed { .. }]), "{out:?}");
     assert_eq!(applied(&harness.write(2, |write| write.chunk = chunk(1))), [(2, BLOCK)]);
     assert_eq!(applied(&harness.write(3, |write| write.extent = Extent::CHUNK)), [(3, Extent::CHUNK)]);
@@ -59,7 +59,7 @@ fn a_secondary_does_not_reconcile_a_damaged_chunk() {
     let (mut harness, round) = (Harness::secondary(), Round(2));
     harness.receive(member(2), Body::Collect { round });
     assert_eq!(damage(&mut harness, &[0]), [], "the primary has yet to compare the replicas");
-    let out = harness.handle(Event::SumsRead { round, chunk: chunk(0), sums: Sums::default() });
+    let out = harness.handle(Event::DigestsRead { round, chunk: chunk(0), digests: Digests::default() });
     assert_eq!(sent_messages(&out), [Body::CannotApply]);
 }
 

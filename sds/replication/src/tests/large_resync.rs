@@ -43,7 +43,7 @@ impl LargeResync {
             Effect::ReadDelta { round, chunk, .. } => {
                 let deleted = ChunkDelta { version: None, runs: Vec::new(), ..delta(5) };
                 let delta = Some(if self.own.contains(&chunk) { delta(5) } else { deleted });
-                self.harness.handle(Event::DeltaRead { round, chunk, delta })
+                self.harness.handle(Event::DeltaRead { round, chunk, delta, next: None })
             }
             Effect::Send(message) => {
                 let reply = self.joiner_reply(message.body);
@@ -63,9 +63,9 @@ impl LargeResync {
         match request {
             Body::JoinStart { round } => list(round, ListCursor::Start),
             Body::ListMore { round, from } => list(round, from),
-            Body::SumsRequest { round, chunk, .. } => {
-                let sums = Sums::Plain(if self.theirs.contains(&chunk) { vec![1] } else { Vec::new() });
-                Body::Sums { round, chunk, sums }
+            Body::DigestsRequest { round, chunk, .. } => {
+                let digests = digests(None, if self.theirs.contains(&chunk) { &[1] } else { &[] });
+                Body::Digests { round, chunk, digests }
             }
             Body::SyncChunk { round, chunk, delta } if delta.version.is_none() => {
                 self.theirs.remove(&chunk);

@@ -20,6 +20,7 @@ mod leases;
 mod min_in_sync;
 mod proposal_backoff;
 mod repair;
+mod resolution;
 mod snapshot_layers;
 
 type Out = Vec<Effect<u64>>;
@@ -264,12 +265,26 @@ fn a_write_after_zeroing_reserves_space_again() {
     assert_eq!(out.iter().find_map(request), None, "one reservation request");
 }
 
+const NO_FINDINGS: ScrubFindings = ScrubFindings {
+    bad_on_primary: 0,
+    bad_on_secondaries: 0,
+    differing: 0,
+    differing_blocks: pflex_erasure::BlockBitmap::EMPTY,
+    is_compared: true,
+};
+
+/// Describes a stack whose layer 0 begins with blocks that are filled with these bytes.
+fn digests(tree: Option<&std::sync::Arc<pflex_proto::layer_tree::Tree>>, fills: &[u8]) -> Digests {
+    let block = |(n, fill): (u16, &u8)| (LayerBlock::in_base_layer(n), BlockState::Data(Digest::of(&[*fill; 4096])));
+    Digests { blocks: (0..).zip(fills).map(block).collect(), ..Digests::empty(tree.cloned()) }
+}
+
 #[test]
 fn replies_to_an_earlier_scrub_are_ignored() {
     let mut harness = Harness::primary(&[2]);
     let healthy = |sequence, sum| VerifiedChunk {
         version: Some(Version { epoch: Epoch(1), sequence: Sequence(sequence) }),
-        sums: Sums::Plain(vec![sum; 256]),
+        digests: digests(None, &[sum]),
         bad: Vec::new(),
     };
     let requests = |out: &Out| {
@@ -289,11 +304,13 @@ fn replies_to_an_earlier_scrub_are_ignored() {
             _ => None,
         })
     };
-    let (own, (round, first)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false }));
+    let (own, (round, first)) =
+        requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None }));
     harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: healthy(1, 7) });
     harness.now = harness.now.plus(limits::SCRUB_TIMEOUT * 2);
     assert_eq!(outcome(&harness.handle(Event::Tick { jitter: 0 })), Some(ScrubOutcome::Interrupted));
-    let (own, (round_again, second)) = requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true }));
+    let (own, (round_again, second)) =
+        requests(&harness.handle(Event::Scrub { chunk: chunk(0), confirmed: true, keep: None }));
     assert!(round == round_again && first != second);
     let answer = |scrub, verified| Body::Verified { round, scrub, chunk: chunk(0), verified };
     // Deliver the secondary's late reply to the earlier scrub first, then its reply to the current one.
@@ -301,7 +318,7 @@ fn replies_to_an_earlier_scrub_are_ignored() {
     let out = harness.handle(Event::Verified { round: own, chunk: chunk(0), verified: healthy(2, 8) });
     assert_eq!(outcome(&out), None, "the secondary has not answered yet");
     let out = harness.receive(member(2), answer(second, healthy(2, 8)));
-    assert_eq!(outcome(&out), Some(ScrubOutcome::Checked(ScrubFindings::default())));
+    assert_eq!(outcome(&out), Some(ScrubOutcome::Checked(NO_FINDINGS)));
 }
 
 #[test]
@@ -401,12 +418,12 @@ impl Harness {
         (harness, round, out)
     }
 
-    /// Delivers chunk `n`'s checksums and completes the delta read; `None` makes the read fail.
+    /// Delivers chunk `n`'s digests and completes the delta read; `None` makes the read fail.
     fn read(&mut self, round: Round, n: u64, data: Option<u64>) -> Out {
-        let (chunk, sums) = (chunk(n), Sums::default());
-        let out = self.receive(member(2), Body::Sums { round, chunk, sums });
+        let chunk = chunk(n);
+        let out = self.receive(member(2), Body::Digests { round, chunk, digests: Digests::default() });
         assert!(matches!(out[..], [Effect::ReadDelta { .. }]), "{out:?}");
-        self.handle(Event::DeltaRead { round, chunk, delta: data.map(delta) })
+        self.handle(Event::DeltaRead { round, chunk, delta: data.map(delta), next: None })
     }
 
     fn after_ms(&mut self, ms: u64) -> Vec<Body<u64>> {
@@ -418,7 +435,7 @@ impl Harness {
 #[test]
 fn an_unreadable_chunk_blocks_no_other_and_is_retried_with_backoff() {
     let (mut harness, round, out) = Harness::with_a_joiner();
-    let request = |n| Body::SumsRequest { round, chunk: chunk(n), tree: None };
+    let request = |n| Body::DigestsRequest { round, chunk: chunk(n), tree: None, layers: LayerSelection::ALL };
     assert_eq!(sent_messages(&out), [request(0), request(1)]);
     harness.read(round, 0, None);
     assert_eq!(harness.pg.status().stall, Some(ResyncStall::Unreadable { chunk: chunk(0) }));
@@ -458,7 +475,10 @@ fn a_chunk_is_copied_when_it_is_permitted_and_writes_to_it_do_not_wait_for_that(
     assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 0, wants_permit: true, in_sync: 1 });
     assert_eq!(applied(&harness.write(1, |_| {})).len(), 1, "ordered at once, and not sent to the joiner");
     let out = harness.handle(Event::SyncPermit);
-    assert_eq!(sent_messages(&out), [Body::SumsRequest { round, chunk: chunk(0), tree: None }]);
+    assert_eq!(
+        sent_messages(&out),
+        [Body::DigestsRequest { round, chunk: chunk(0), tree: None, layers: LayerSelection::ALL }]
+    );
     assert_eq!(harness.pg.resync_demand(), ResyncDemand { syncing: 1, wants_permit: true, in_sync: 1 });
     assert_eq!(applied(&harness.write(2, |_| {})), [], "the write waits while its chunk is copied");
     let out = harness.receive(member(2), Body::Gap { round, after: Sequence(0) });

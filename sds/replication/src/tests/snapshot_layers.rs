@@ -159,12 +159,12 @@ impl Harness {
         (harness, round, out)
     }
 
-    /// Runs one resync step: the joiner sends checksums and the store reads a delta. Returns the message sent.
-    fn part(&mut self, round: Round, tree: &Arc<Tree>, more: bool) -> Body<u64> {
-        let (chunk, sums) = (chunk(0), Sums::Layers(Arc::clone(tree), Vec::new()));
-        self.receive(member(2), Body::Sums { round, chunk, sums });
-        let image = ChunkDelta { tree: Some(Arc::clone(tree)), more, ..delta(5) };
-        let out = self.handle(Event::DeltaRead { round, chunk, delta: Some(image) });
+    /// Runs one resync step: the joiner sends digests and the store reads a delta. Returns the message sent.
+    fn part(&mut self, round: Round, tree: &Arc<Tree>, next: Option<LayerId>) -> Body<u64> {
+        let chunk = chunk(0);
+        self.receive(member(2), Body::Digests { round, chunk, digests: digests(Some(tree), &[]) });
+        let image = ChunkDelta { tree: Some(Arc::clone(tree)), ..delta(5) };
+        let out = self.handle(Event::DeltaRead { round, chunk, delta: Some(image), next });
         sent_messages(&out).pop().expect("the part is sent")
     }
 }
@@ -173,14 +173,15 @@ impl Harness {
 fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() {
     let (tree, _) = volume();
     let (mut harness, round, out) = Harness::with_layered_joiner(&tree);
-    let request = Body::SumsRequest { round, chunk: chunk(0), tree: Some(Arc::clone(&tree)) };
-    assert_eq!(sent_messages(&out), std::slice::from_ref(&request));
+    let request = |layers| Body::DigestsRequest { round, chunk: chunk(0), tree: Some(Arc::clone(&tree)), layers };
+    assert_eq!(sent_messages(&out), [request(LayerSelection::ALL)]);
     let synced = Body::ChunkSynced { round, chunk: chunk(0) };
     for operation in 1..=70 {
         // Each part of the chunk is copied in time, but together they take longer than the resync timeout.
         harness.now = harness.now.plus(limits::JOINER_TIMEOUT / 2);
         assert!(sent_messages(&harness.handle(Event::Tick { jitter: 0 })).is_empty());
-        let sent = harness.part(round, &tree, operation < 70);
+        let next = (operation < 70).then_some(LayerId(operation as u32));
+        let sent = harness.part(round, &tree, next);
         assert!(
             matches!(sent, Body::SyncChunk { delta: ChunkDelta { more: true, .. }, .. }),
             "the chunk stays unsynced"
@@ -193,12 +194,12 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
         );
         assert_eq!(
             sent_messages(&harness.receive(member(2), synced.clone())),
-            std::slice::from_ref(&request),
-            "the next part"
+            [request(next.map_or(LayerSelection::only([LayerId(0)]), LayerSelection::starting_at))],
+            "the next part, and at last the layer that was written"
         );
     }
     assert_eq!(harness.write(71, |_| {}), [], "the chunk is now locked");
-    let sent = harness.part(round, &tree, false);
+    let sent = harness.part(round, &tree, None);
     assert!(
         matches!(sent, Body::SyncChunk { delta: ChunkDelta { more: false, .. }, .. }),
         "the last part has the version"
@@ -217,7 +218,7 @@ fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
     let mut secondary = Harness::secondary();
     assert!(secondary.pg.may_merge(chunk));
     secondary.receive(member(2), Body::Collect { round });
-    let request = Body::SumsRequest { round, chunk, tree: Some(Arc::clone(&tree)) };
+    let request = Body::DigestsRequest { round, chunk, tree: Some(Arc::clone(&tree)), layers: LayerSelection::ALL };
     secondary.receive(member(2), request.clone());
     assert!(!secondary.pg.may_merge(chunk) && secondary.pg.may_merge(super::chunk(1)));
     let image = ChunkDelta { tree: Some(tree), ..delta(5) };
@@ -254,10 +255,14 @@ fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
         panic!("{out:?}")
     };
     harness.handle(Event::Listed { round: own, page: VersionPage::whole(entry(9)) });
-    let sums = Sums::Layers(Arc::clone(&tree), Vec::new());
-    harness.receive(member(2), Body::Sums { round, chunk: chunk(0), sums });
-    let image = ChunkDelta { tree: Some(tree), more: true, ..delta(5) };
-    let out = harness.handle(Event::DeltaRead { round, chunk: chunk(0), delta: Some(image) });
+    let mut page = |blocks, next| {
+        harness.receive(member(2), Body::Digests { round, chunk: chunk(0), digests: digests(Some(&tree), &[]) });
+        let mut image = ChunkDelta { tree: Some(Arc::clone(&tree)), ..delta(5) };
+        image.runs[0].blocks = blocks;
+        harness.handle(Event::DeltaRead { round, chunk: chunk(0), delta: Some(image), next })
+    };
+    assert!(matches!(sent_messages(&page(256, Some(LayerId(1))))[..], [Body::DigestsRequest { .. }]));
+    let out = page(1, None);
     assert_eq!(sent_messages(&out), [], "a partial fix would match neither version");
     let out = harness.handle(Event::Tick { jitter: 0 });
     let leaves =
@@ -271,26 +276,24 @@ fn a_merge_by_a_newer_tree_during_a_scrub_is_not_a_mismatch() {
     for newer in [false, true] {
         let mut harness = Harness::primary(&[2]);
         harness.handle(trees(&tree));
-        let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false });
+        let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None });
         let [Effect::Verify { round, .. }, Effect::Send(Message { body: Body::Verify { round: of, .. }, .. })] =
             out[..]
         else {
             panic!("{out:?}")
         };
-        let healthy = |sums| VerifiedChunk {
+        let healthy = |fills| VerifiedChunk {
             version: Some(Version { epoch: Epoch(1), sequence: Sequence(1) }),
-            sums: Sums::Layers(Arc::clone(&tree), sums),
+            digests: digests(Some(&tree), fills),
             bad: Vec::new(),
         };
-        let layer =
-            LayerSums { layer: LayerId(1), written: [1, 0, 0, 0], zeroed: [0; 4], sums: vec![7], stripes: Vec::new() };
-        harness.handle(Event::Verified { round, chunk: chunk(0), verified: healthy(vec![layer]) });
+        harness.handle(Event::Verified { round, chunk: chunk(0), verified: healthy(&[7]) });
         if newer {
             let mut tree = Tree::clone(&tree);
             tree.retire_unused(&[LayerId(0)].into());
             harness.handle(trees(&Arc::new(tree)));
         }
-        let answer = Body::Verified { round: of, scrub: round, chunk: chunk(0), verified: healthy(Vec::new()) };
+        let answer = Body::Verified { round: of, scrub: round, chunk: chunk(0), verified: healthy(&[]) };
         let out = harness.receive(member(2), answer);
         let expected = if newer { ScrubOutcome::Busy } else { ScrubOutcome::Suspect };
         assert_eq!(out, [Effect::Scrubbed { chunk: chunk(0), outcome: expected }]);
@@ -300,32 +303,22 @@ fn a_merge_by_a_newer_tree_during_a_scrub_is_not_a_mismatch() {
 #[test]
 fn a_scrub_treats_only_written_zeros_as_equal_to_a_hole() {
     let (tree, _) = volume();
-    for (fill, expected) in [(0, ScrubOutcome::Checked(ScrubFindings::default())), (7, ScrubOutcome::Suspect)] {
+    for (fill, expected) in [(0, ScrubOutcome::Checked(NO_FINDINGS)), (7, ScrubOutcome::Suspect)] {
         let mut harness = Harness::primary(&[2]);
         harness.handle(trees(&tree));
-        let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false });
+        let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None });
         let [Effect::Verify { round, .. }, Effect::Send(Message { body: Body::Verify { round: of, .. }, .. })] =
             out[..]
         else {
             panic!("{out:?}")
         };
-        let replica = |written, sums| VerifiedChunk {
+        let replica = |fills: &[u8]| VerifiedChunk {
             version: Some(Version { epoch: Epoch(1), sequence: Sequence(1) }),
-            sums: Sums::Layers(
-                Arc::clone(&tree),
-                vec![LayerSums {
-                    layer: LayerId(0),
-                    written: [written, 0, 0, 0],
-                    zeroed: [0; 4],
-                    sums,
-                    stripes: Vec::new(),
-                }],
-            ),
+            digests: digests(Some(&tree), fills),
             bad: Vec::new(),
         };
-        let verified = replica(0b11, vec![5, crc32c::crc32c(&[fill; 4096])]);
-        harness.handle(Event::Verified { round, chunk: chunk(0), verified });
-        let verified = replica(0b01, vec![5]);
+        harness.handle(Event::Verified { round, chunk: chunk(0), verified: replica(&[5, fill]) });
+        let verified = replica(&[5]);
         let out = harness.receive(member(2), Body::Verified { round: of, scrub: round, chunk: chunk(0), verified });
         assert_eq!(out, [Effect::Scrubbed { chunk: chunk(0), outcome: expected }]);
     }

@@ -11,21 +11,20 @@ use pflex_proto::{
     codec::Wire as _,
     data::AllocationReply,
     frame::FrameKind,
-    ids::{ChunkId, PgId, Version},
+    ids::{ChunkId, PgId},
     layer_tree::View,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 use tokio::sync::mpsc;
 
 use super::{
-    conversions::{differing_range, differing_runs, extract_extent, partial_read},
+    comparisons::{Comparison, DigestReads, Purpose},
+    conversions::{extract_extent, partial_read},
     deltas::{BadBlockSearch, can_supply, changed_blocks, read_layer},
 };
 use crate::{
     checksummed_payload::Payload,
-    replication::{
-        ChunkDelta, Event, Extent, LayerBlock, LiveLayer, RequestId, Round, Sums, VerifiedChunk, erasure::CodedEvent,
-    },
+    replication::{Event, Extent, LayerBlock, LiveLayer, RequestId, Round, erasure::CodedEvent},
     store::{self, BlockRange, CodedBlocks, ReadData, ReadError, SmallRead, Store, views::Reads},
     worker::{
         context::env::Env,
@@ -48,8 +47,10 @@ pub(crate) enum ReadCompletion {
     Event { pg: PgId, found: Event<Payload> },
     /// One snapshot layer of a chunk has been searched for unreadable blocks.
     LayerSearched(Box<BadBlockSearch>),
-    /// A scrub's read of a whole chunk failed, so each block must be read separately.
-    ChunkUnreadable { pg: PgId, round: Round, chunk: ChunkId },
+    /// A page of a chunk stack has been read and hashed.
+    PageRead { pg: PgId, purpose: Purpose, result: Event<Payload> },
+    /// The read of a page failed, so each block must be read separately.
+    PageUnreadable(Box<Comparison>),
 }
 
 /// What a store read is for. Its data has zeros in place of the `coded` blocks.
@@ -75,13 +76,6 @@ pub(crate) enum ReadPurpose {
         chunk: ChunkId,
         live_layer: LiveLayer,
         extent: Extent,
-    },
-    Difference {
-        round: Round,
-        chunk: ChunkId,
-        version: Option<Version>,
-        range: BlockRange,
-        theirs: Vec<u32>,
     },
 }
 
@@ -111,6 +105,7 @@ pub(crate) struct DiskReader<'a> {
     pub(crate) pgs: &'a mut PgTable,
     /// Caches which snapshot layers each volume reads through.
     pub(crate) heads: &'a mut HeadLayers,
+    pub(crate) digests: &'a mut DigestReads,
 }
 
 impl DiskReader<'_> {
@@ -174,42 +169,6 @@ impl DiskReader<'_> {
         }
     }
 
-    /// Reads the blocks whose checksums differ from those of another replica.
-    pub(crate) fn read_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId, theirs: Vec<u32>) {
-        let Some(version) = self.source_version(pg, round, chunk) else { return };
-        let Ok(own) = self.store.checksums(chunk) else { return self.fail_difference(pg, round, chunk) };
-        let own = own.map(|sums| sums.blocks).unwrap_or_default();
-        // Coded blocks can be sent only by their tree. Those of a deleted one wait to be purged.
-        let has_stripes = || self.store.summary(chunk).is_some_and(|summary| summary.stripe_count() > 0);
-        match differing_range(&own, &theirs).filter(|_| !(self.env.map.is_tree_deleted(chunk.vtree) && has_stripes())) {
-            Some(range) => {
-                let read = self.store.read(chunk, range);
-                self.fetch(pg, read, ReadPurpose::Difference { round, chunk, version, range, theirs });
-            }
-            None => {
-                let delta = Some(ChunkDelta { version, tree: None, runs: Vec::new(), more: false });
-                self.pgs.push(pg, Event::DeltaRead { round, chunk, delta });
-            }
-        }
-    }
-
-    /// Returns the version for a difference, which is `None` for an absent chunk. An unsynced chunk would pass for an
-    /// absent one and be deleted on the other replica, so its request fails instead.
-    pub(crate) fn source_version(&mut self, pg: PgId, round: Round, chunk: ChunkId) -> Option<Option<Version>> {
-        let version = self.store.chunk(chunk).map_or(Some(None), |entry| entry.version.map(Some));
-        if version.is_none() {
-            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
-        }
-        version
-    }
-
-    /// Answers a request for a difference if the chunk is damaged. A failed store gives no answer.
-    pub(crate) fn fail_difference(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        if self.store.is_damaged(chunk) {
-            self.pgs.push(pg, Event::DeltaRead { round, chunk, delta: None });
-        }
-    }
-
     /// Reads blocks for the repair of another replica.
     pub(crate) fn read_blocks(
         &mut self,
@@ -266,56 +225,13 @@ impl DiskReader<'_> {
         });
     }
 
-    /// Reads a whole chunk for a scrub, run by this device or by another replica. Version, checksums and data are from
-    /// the same instant, regardless of concurrent writes.
-    pub(crate) fn verify(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
-        let read = self.store.read(chunk, BlockRange::WHOLE);
-        let fetched = self.completions.clone();
-        tokio::task::spawn_local(async move {
-            let fetched_now = match read.await {
-                Ok(_) => {
-                    let verified = VerifiedChunk { version, sums, bad: Vec::new() };
-                    ReadCompletion::Event { pg, found: Event::Verified { round, chunk, verified } }
-                }
-                Err(_) => ReadCompletion::ChunkUnreadable { pg, round, chunk },
-            };
-            // Sending the disk read's result fails only if the device's event loop has ended.
-            drop(fetched.send(fetched_now));
-        });
-    }
-
-    /// Reads each block of a chunk separately to find the unreadable ones.
-    fn verify_blocks(&mut self, pg: PgId, round: Round, chunk: ChunkId) {
-        let Ok((version, sums)) = self.version_and_checksums(chunk) else { return };
-        let one = |block| Some((block, self.store.read(chunk, BlockRange::new(block, 1)?)));
-        let reads: Vec<_> = BlockRange::WHOLE.blocks().filter_map(one).collect();
-        let fetched = self.completions.clone();
-        tokio::task::spawn_local(async move {
-            let mut bad = Vec::new();
-            for (block, read) in reads {
-                if read.await.is_err() {
-                    bad.push(LayerBlock::in_base_layer(block));
-                }
-            }
-            let verified = VerifiedChunk { version, sums, bad };
-            let found = Event::Verified { round, chunk, verified };
-            // Sending the disk read's result fails only if the device's event loop has ended.
-            drop(fetched.send(ReadCompletion::Event { pg, found }));
-        });
-    }
-
-    fn version_and_checksums(&self, chunk: ChunkId) -> Result<(Option<Version>, Sums), store::RowError> {
-        let stored = self.store.checksums(chunk)?;
-        Ok(stored.map_or((None, Sums::default()), |sums| (sums.version, Sums::Plain(sums.blocks))))
-    }
-
     pub(crate) fn on_completion(&mut self, fetched: ReadCompletion) {
         let (pg, purpose, result) = match fetched {
             ReadCompletion::Data { pg, purpose, result } => (pg, purpose, result),
             ReadCompletion::Event { pg, found } => return self.pgs.push(pg, found),
             ReadCompletion::LayerSearched(search) => return self.search_next(search),
-            ReadCompletion::ChunkUnreadable { pg, round, chunk } => return self.verify_blocks(pg, round, chunk),
+            ReadCompletion::PageRead { pg, purpose, result } => return self.end_comparison(pg, purpose, Some(result)),
+            ReadCompletion::PageUnreadable(request) => return self.retry_comparison(*request),
         };
         let data = self.log_failure(pg, result);
         let event = match purpose {
@@ -345,13 +261,6 @@ impl DiskReader<'_> {
                 let version = data.as_ref().and_then(|read| read.version);
                 let data = data.map(|read| Payload::verified(read.data, read.checksums));
                 Event::BlocksRead { round, chunk, live_layer, extent, version, data }
-            }
-            ReadPurpose::Difference { round, chunk, version, range, theirs } => {
-                // The chunk may have changed since the read was issued. The core's ordering covers that: a write
-                // forwarded after this read also arrives after it at the other replica.
-                let runs = data.map(|read| differing_runs(&read, range.first(), &theirs));
-                let delta = runs.map(|runs| ChunkDelta { version, tree: None, runs, more: false });
-                Event::DeltaRead { round, chunk, delta }
             }
         };
         self.pgs.push(pg, event);

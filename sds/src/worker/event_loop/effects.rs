@@ -8,13 +8,15 @@ use pflex_proto::ids::{ChunkId, PgId};
 use super::Worker;
 use crate::{
     checksummed_payload::Payload,
-    replication::{self, Body, Effect, Event, Outcome, PgRejection, Space, Sums, erasure::ShardMessage},
-    store::{BlockRange, Grant, RowError},
+    replication::{
+        self, Body, Digests, Effect, Event, LayerSelection, Outcome, PgRejection, Space, erasure::ShardMessage,
+    },
+    store::{BlockRange, Grant},
     worker::{
         apply::changes::StoreWriter,
         context::commands::Report,
         disk::{
-            deltas::checksums,
+            comparisons::{Comparison, Purpose},
             reader::{DiskReader, RangeRead},
         },
         pg::version_lister::ListRequest,
@@ -61,28 +63,17 @@ impl Worker {
             Effect::ListVersions { round, above, range } => {
                 self.lister.request(&self.store, &mut self.pgs, ListRequest { pg, round, above, range });
             }
-            Effect::ReadSums { round, chunk, tree } => {
-                let sums = match checksums(&self.store, chunk, tree.clone()) {
-                    Ok(sums) => sums,
-                    // A joiner then gets the whole chunk, and a secondary leaves.
-                    Err(RowError::Damaged { .. }) => tree.map_or_else(Sums::default, |it| Sums::Layers(it, Vec::new())),
-                    // A failed store gives no answer: every PG is about to get `StoreFailed`.
-                    Err(RowError::Poisoned(_)) => return,
-                };
-                self.store.note_compared(chunk);
-                self.pgs.push(pg, Event::SumsRead { round, chunk, sums });
+            Effect::ReadDigests { round, chunk, tree, layers } => {
+                let purpose = Purpose::Digests(self.digest_reads.next_number());
+                let theirs = Digests { layers, ..Digests::empty(tree) };
+                self.disk_reader().compare(Comparison { pg, round, chunk, purpose, theirs });
             }
-            Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
-                self.disk_reader().read_layered_difference(pg, (round, chunk), tree, &theirs);
-            }
-            Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
-                self.disk_reader().read_difference(pg, round, chunk, theirs);
+            Effect::ReadDelta { round, chunk, theirs } => {
+                self.disk_reader().compare(Comparison { pg, round, chunk, purpose: Purpose::Delta, theirs });
             }
             Effect::FindUnreadable { round, chunk, tree, extent } => {
                 match (tree, BlockRange::from_bytes(extent.offset, extent.length)) {
-                    (Some(tree), Some(range)) => {
-                        self.disk_reader().search_layers(pg, (round, chunk), tree, range, false)
-                    }
+                    (Some(tree), Some(range)) => self.disk_reader().search_layers(pg, (round, chunk), tree, range),
                     _ => self.disk_reader().find_unreadable(pg, round, chunk, extent),
                 }
             }
@@ -94,9 +85,9 @@ impl Worker {
                 let mut writer = StoreWriter { env, merger, stale_replicas, store: store.narrow(), pgs };
                 writer.repair(scrub, pg, ticket, (chunk, live_layer, version), extent, data);
             }
-            Effect::Verify { round, chunk, tree: None } => self.disk_reader().verify(pg, round, chunk),
-            Effect::Verify { round, chunk, tree: Some(tree) } => {
-                self.disk_reader().search_layers(pg, (round, chunk), tree, BlockRange::WHOLE, true);
+            Effect::Verify { round, chunk, tree, from } => {
+                let theirs = Digests { layers: LayerSelection::starting_at(from), ..Digests::empty(tree) };
+                self.disk_reader().compare(Comparison { pg, round, chunk, purpose: Purpose::Verify, theirs });
             }
             Effect::Scrubbed { chunk, outcome } => {
                 self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome);
@@ -133,14 +124,14 @@ impl Worker {
             Effect::DrawGrant { space } => self.store.draw_grant(pg, to_store_grant(space)),
             Effect::ReleaseGrant => self.store.release_grant(pg),
             Effect::Send(message) => {
-                if let Body::SumsRequest { chunk, .. } = message.body {
+                if let Body::DigestsRequest { chunk, .. } = message.body {
                     self.read_ahead_of_comparison(pg, chunk);
                 } else if let Body::Shard(shard) = &message.body
                     && let ShardMessage::Request(_, request) = &**shard
                 {
                     self.count_rebuilt_shard(pg, message.to.device, request);
                 }
-                self.links.send(&self.env, &mut self.connections, &mut self.resync, &message)
+                self.links.send(&self.env, &self.store, &mut self.connections, &mut self.resync, &message)
             }
             Effect::Reply { request, outcome } => match self.requests.remove(request) {
                 Some(pending) => {
@@ -181,7 +172,7 @@ impl Worker {
         }
     }
 
-    /// Loads the metadata of a chunk whose checksums a peer is about to send, and of the resync's next chunks.
+    /// Loads the metadata of a chunk whose digests a peer is about to send, and of the resync's next chunks.
     fn read_ahead_of_comparison(&mut self, pg: PgId, chunk: ChunkId) {
         let upcoming = self.pgs.get(&pg).into_iter().flat_map(|replica| replica.core.resync_upcoming());
         for chunk in std::iter::once(chunk).chain(upcoming) {
@@ -207,8 +198,8 @@ impl Worker {
     }
 
     pub(crate) fn disk_reader(&mut self) -> DiskReader<'_> {
-        let Self { env, read_completions, store, pgs, heads, .. } = self;
-        DiskReader { env, completions: read_completions, store: store.narrow(), pgs, heads }
+        let Self { env, read_completions, store, pgs, heads, digest_reads, .. } = self;
+        DiskReader { env, completions: read_completions, store: store.narrow(), pgs, heads, digests: digest_reads }
     }
 }
 

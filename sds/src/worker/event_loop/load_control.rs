@@ -37,7 +37,7 @@ impl Worker {
     pub(super) fn tick_load_control(&mut self, clock: MonotonicTime) {
         self.report_stalled_pgs(clock);
         let space = self.tick_erasure();
-        let Self { env, store, links, connections, held, .. } = self;
+        let Self { env, store, links, connections, held, digest_reads, .. } = self;
         let now = env.time();
         // Credit that waits for this device must not lapse, or its queues would grow.
         if !store.is_backlogged() && held.clients.has_capacity() {
@@ -47,7 +47,7 @@ impl Worker {
         let is_inbox_blocked = !held.peers.has_capacity();
         if !planted_bugs::has_no_flow_control() {
             self.pgs.leases_mut().progress =
-                self.progress.tick(now, store, links, connections, (is_held, is_inbox_blocked), space);
+                self.progress.tick(now, (store, digest_reads), links, connections, (is_held, is_inbox_blocked), space);
         }
         let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));

@@ -25,7 +25,10 @@ use tokio::sync::{mpsc, oneshot};
 use self::{handshake::accept, thread::WorkerConfig};
 use super::{
     context::{commands::Command, env::Env, handle::DeviceCounters},
-    disk::reader::{ReadCompletion, ReadCompletions},
+    disk::{
+        comparisons::DigestReads,
+        reader::{ReadCompletion, ReadCompletions},
+    },
     erasure::Erasure,
     gc::{
         deleted_volumes::{DeletedVolumeGc, GC_SCAN_INTERVAL},
@@ -86,6 +89,7 @@ pub(super) struct Worker {
     pub(super) dead_peers: DeadPeerDetector,
     pub(super) configs: PersistedConfigs,
     pub(super) heads: HeadLayers,
+    digest_reads: DigestReads,
     pub(super) barriers: Barriers,
     pub(super) merger: LayerMerger,
     pub(super) usage: UsageAccounting,
@@ -174,6 +178,7 @@ impl Worker {
             dead_peers,
             configs,
             heads: HeadLayers::default(),
+            digest_reads: DigestReads::default(),
             barriers: Barriers::default(),
             merger: LayerMerger::default(),
             usage: UsageAccounting::default(),
@@ -298,7 +303,7 @@ impl Worker {
                 if frame.header.kind == FrameKind::Progress
                     && let Ok(LinkReport { progress, space }) = frame.message() =>
             {
-                self.progress.on_report(&self.store, id, progress);
+                self.progress.on_report((&self.store, &self.digest_reads), id, progress);
                 if let Some(space) = space {
                     self.erasure.space.on_report(member, space);
                 }

@@ -10,8 +10,8 @@ use pflex_common::{
     wakeups::Wakeups,
 };
 use pflex_proto::{
-    codec::Wire,
-    data::{FLOW_CONTROL_SINCE, Refusal, RefusalCode},
+    codec::{CodecError, Wire},
+    data::{DIGESTS_SINCE, FLOW_CONTROL_SINCE, Refusal, RefusalCode},
     frame::{FrameKind, TRACES_SINCE, TraceBytes},
     ids::{DeviceId, Member, ProcessId, SdcId},
 };
@@ -20,9 +20,9 @@ use tokio_util::sync::DropGuard;
 use super::{
     credits::{Credits, Traffic},
     socket::{Incoming, Socket},
-    wire::LastTrees,
+    wire::{self, LastTrees, compat::OldPeer},
 };
-use crate::io_authorization::ConnectionId;
+use crate::{checksummed_payload::Payload, io_authorization::ConnectionId, replication::Message, store::Store};
 
 /// The connections that the event loop reads together, in the order of their priority.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,7 +73,8 @@ pub(crate) struct Connection {
     /// The wire protocol version negotiated in this connection's handshake.
     pub(crate) version: u16,
     /// The snapshot layer trees last sent and received on this connection, cached so that each is sent only once.
-    pub(crate) trees: LastTrees,
+    trees: LastTrees,
+    old_peer: OldPeer,
     /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
     _redial_guard: Option<DropGuard>,
 }
@@ -82,6 +83,23 @@ impl Connection {
     /// Whether input may be waiting that the event loop has not taken.
     pub(crate) const fn is_readable(&self) -> bool {
         self.is_readable
+    }
+
+    /// Encodes a replication message's body into `out`, and returns its payload.
+    pub(crate) fn encode(&mut self, store: &Store, message: &Message<Payload>, out: &mut Vec<u8>) -> Bytes {
+        if self.version < DIGESTS_SINCE {
+            return self.old_peer.encode(store, message, &mut self.trees, out);
+        }
+        wire::encode(message, &mut self.trees, out)
+    }
+
+    /// Decodes a replication message.
+    pub(crate) fn decode(&mut self, body: &[u8], payload: Bytes) -> Result<Message<Payload>, CodecError> {
+        let mut message = wire::decode(body, payload, &mut self.trees)?;
+        if self.version < DIGESTS_SINCE {
+            self.old_peer.on_message(&mut message);
+        }
+        Ok(message)
     }
 }
 
@@ -124,6 +142,7 @@ impl Connections {
             dirty: false,
             version,
             trees: LastTrees::default(),
+            old_peer: OldPeer::default(),
             _redial_guard: redial_guard,
         };
         self.open.insert(id, connection);

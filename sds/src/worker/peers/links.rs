@@ -27,6 +27,7 @@ use crate::{
     checksummed_payload::Payload,
     io_authorization::ConnectionId,
     replication::{Body, Event, Message},
+    store::Store,
     worker::{
         context::{commands::Report, env::Env},
         network::{
@@ -382,6 +383,7 @@ impl Links {
     pub(crate) fn send(
         &mut self,
         env: &Env,
+        store: &Store,
         connections: &mut Connections,
         resync: &mut ResyncThrottle,
         message: &Message<Payload>,
@@ -399,7 +401,7 @@ impl Links {
         }
         let Some(connection) = connections.get_mut(id) else { return };
         let mut body = Vec::with_capacity(256);
-        let payload = wire::encode(message, &mut connection.trees, &mut body);
+        let payload = connection.encode(store, message, &mut body);
         let trace = if let Body::Write { write, .. } = &message.body { write.trace } else { None };
         connections.push_traced(id, (FrameKind::Replication, 0), trace, &wire::Encoded(body), payload);
     }
@@ -415,7 +417,7 @@ impl Links {
     ) {
         let Some(connection) = connections.get_mut(id) else { return };
         let decoded = (frame.header.kind == FrameKind::Replication)
-            .then(|| wire::decode(&frame.body, copied_if_small(&frame.payload), &mut connection.trees));
+            .then(|| connection.decode(&frame.body, copied_if_small(&frame.payload)));
         let mut message = match decoded {
             Some(Ok(message))
                 if message.from == member && wire::payloads(&message).into_iter().all(Payload::checksums_match) =>

@@ -19,7 +19,10 @@ use crate::{
     io_authorization::ConnectionId,
     replication::{LinkProgress, PeerProgress, Time, limits::TICK},
     store::{Store, Ticket},
-    worker::network::connection_table::Connections,
+    worker::{
+        disk::comparisons::{DigestReads, ReadNumber},
+        network::connection_table::Connections,
+    },
 };
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -37,6 +40,8 @@ pub(crate) struct ProgressReports {
     links: HashMap<ConnectionId, LinkReports>,
     /// The store's oldest change that is not durable, and since when it has been the oldest.
     oldest_change: (Option<Ticket>, Time),
+    /// Likewise for the unanswered requests for digests.
+    oldest_read: (Option<ReadNumber>, Time),
     ticked_at: Time,
     reported_at: Time,
 }
@@ -47,14 +52,14 @@ struct LinkReports {
     is_peer_working: bool,
     /// When input last arrived, or waited for this device.
     heard_at: Time,
-    /// The peer's `sent_at` values, each with the newest change that preceded it here.
-    unfinished: VecDeque<(u64, Ticket)>,
+    /// The peer's `sent_at` values, each with the newest change and request for digests that preceded it here.
+    unfinished: VecDeque<(u64, Ticket, ReadNumber)>,
     finished: u64,
 }
 
 impl ProgressReports {
-    pub(crate) fn on_report(&mut self, store: &Store, link: ConnectionId, report: Progress) {
-        self.links.entry(link).or_default().on_report(report, store.last_ticket());
+    pub(crate) fn on_report(&mut self, (store, reads): (&Store, &DigestReads), link: ConnectionId, report: Progress) {
+        self.links.entry(link).or_default().on_report(report, store.last_ticket(), reads.last());
     }
 
     /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
@@ -63,14 +68,14 @@ impl ProgressReports {
     pub(crate) fn tick(
         &mut self,
         now: Time,
-        store: &Store,
+        (store, reads): (&Store, &DigestReads),
         links: &Links,
         connections: &mut Connections,
         (is_held, is_inbox_blocked): (impl Fn(ConnectionId) -> bool, bool),
         mut space: HashMap<DeviceId, SpaceReport>,
     ) -> PeerProgress {
         let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
-        let oldest = store.oldest_pending();
+        let oldest = (store.oldest_pending(), reads.oldest_unanswered());
         let is_disk_working = self.is_disk_working(now, oldest) && store.poison().is_none();
         let is_due = now.since(self.reported_at) >= REPORT_INTERVAL || !space.is_empty();
         if is_due {
@@ -95,19 +100,28 @@ impl ProgressReports {
         progress
     }
 
-    fn is_disk_working(&mut self, now: Time, oldest: Option<Ticket>) -> bool {
-        if oldest.is_none() || oldest != self.oldest_change.0 {
-            self.oldest_change = (oldest, now);
-        }
-        now.since(self.oldest_change.1) < DISK_PAUSE
+    fn is_disk_working(&mut self, now: Time, (change, read): Oldest) -> bool {
+        let change_waited = waited(&mut self.oldest_change, change, now);
+        change_waited.max(waited(&mut self.oldest_read, read, now)) < DISK_PAUSE
     }
 }
 
+/// The oldest change that is not durable, and the oldest request for digests that is not answered.
+type Oldest = (Option<Ticket>, Option<ReadNumber>);
+
+/// Returns for how long `oldest` has been the oldest of its kind.
+fn waited<T: PartialEq>(last: &mut (Option<T>, Time), oldest: Option<T>, now: Time) -> Duration {
+    if oldest.is_none() || oldest != last.0 {
+        *last = (oldest, now);
+    }
+    now.since(last.1)
+}
+
 impl LinkReports {
-    fn on_report(&mut self, report: Progress, last_change: Ticket) {
+    fn on_report(&mut self, report: Progress, last_change: Ticket, last_read: ReadNumber) {
         (self.peer.finished, self.is_peer_working) = (Time(report.finished), report.is_working);
         if self.unfinished.len() < MAX_UNFINISHED {
-            self.unfinished.push_back((report.sent_at, last_change));
+            self.unfinished.push_back((report.sent_at, last_change, last_read));
         }
     }
 
@@ -122,9 +136,11 @@ impl LinkReports {
         }
     }
 
-    fn report(&mut self, now: Time, oldest_change: Option<Ticket>, is_disk_working: bool) -> Progress {
-        let is_durable = |(_, change): &mut (u64, Ticket)| oldest_change.is_none_or(|oldest| *change < oldest);
-        while let Some((sent_at, _)) = self.unfinished.pop_front_if(is_durable) {
+    fn report(&mut self, now: Time, (oldest_change, oldest_read): Oldest, is_disk_working: bool) -> Progress {
+        let is_finished = |(_, change, read): &mut (u64, Ticket, ReadNumber)| {
+            oldest_change.is_none_or(|oldest| *change < oldest) && oldest_read.is_none_or(|oldest| *read < oldest)
+        };
+        while let Some((sent_at, ..)) = self.unfinished.pop_front_if(is_finished) {
             self.finished = sent_at;
         }
         let is_working = is_disk_working && now.since(self.heard_at) < SILENCE;
@@ -144,31 +160,45 @@ mod tests {
     fn a_report_is_echoed_once_the_changes_before_it_are_durable() {
         let mut link = LinkReports::default();
         for (sent_at, change) in [(100, 5), (200, 9)] {
-            link.on_report(Progress { sent_at, finished: 0, is_working: true }, Ticket(change));
+            link.on_report(Progress { sent_at, finished: 0, is_working: true }, Ticket(change), ReadNumber::default());
         }
-        let echoed = [Some(5), Some(6), Some(9), None].map(|oldest| link.report(Time(0), oldest.map(Ticket), true));
+        let echoed =
+            [Some(5), Some(6), Some(9), None].map(|oldest| link.report(Time(0), (oldest.map(Ticket), None), true));
         assert_eq!(echoed.map(|report| report.finished), [0, 100, 100, 200]);
+    }
+
+    #[test]
+    fn a_report_is_not_echoed_while_an_earlier_request_for_digests_waits_for_the_disk() {
+        let mut link = LinkReports::default();
+        let read = DigestReads::default().next_number();
+        link.on_report(Progress { sent_at: 100, finished: 0, is_working: true }, Ticket(0), read);
+        assert_eq!([Some(read), None].map(|oldest| link.report(Time(0), (None, oldest), true).finished), [0, 100]);
+        let mut reports = ProgressReports::default();
+        assert_eq!([1, 2, 9].map(|at| reports.is_disk_working(second(at), (None, Some(read)))), [true, true, false]);
     }
 
     #[test]
     fn a_slow_disk_is_working_but_a_hung_disk_or_a_one_way_link_is_not() {
         let mut reports = ProgressReports::default();
-        assert!((1..20).all(|at| reports.is_disk_working(second(at), Some(Ticket(at / 3)))));
-        assert!(!reports.is_disk_working(second(21), Some(Ticket(6))));
-        assert!((22..40).all(|at| reports.is_disk_working(second(at), None)));
+        assert!((1..20).all(|at| reports.is_disk_working(second(at), (Some(Ticket(at / 3)), None))));
+        assert!(!reports.is_disk_working(second(21), (Some(Ticket(6)), None)));
+        assert!((22..40).all(|at| reports.is_disk_working(second(at), (None, None))));
 
         let mut link = LinkReports::default();
         link.observe(second(1), true, false);
-        assert!(link.report(second(1), None, true).is_working && !link.report(second(1), None, false).is_working);
+        assert!(
+            link.report(second(1), (None, None), true).is_working
+                && !link.report(second(1), (None, None), false).is_working
+        );
         link.observe(second(2), false, false);
-        assert!(!link.report(second(2), None, true).is_working);
+        assert!(!link.report(second(2), (None, None), true).is_working);
     }
 
     #[test]
     fn a_peer_gets_more_time_while_it_works_or_its_replies_are_unread() {
         let gets_time = |is_working, has_received, is_unread| {
             let mut link = LinkReports::default();
-            link.on_report(Progress { sent_at: 0, finished: 0, is_working }, Ticket(0));
+            link.on_report(Progress { sent_at: 0, finished: 0, is_working }, Ticket(0), ReadNumber::default());
             link.observe(second(9), has_received, is_unread);
             link.peer.working_at > second(8)
         };

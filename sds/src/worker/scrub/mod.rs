@@ -251,7 +251,7 @@ impl ScrubScheduler {
         let bytes = (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit);
         self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
         self.in_flight = Some(check);
-        pgs.push(pg, Event::Scrub { chunk, confirmed });
+        pgs.push(pg, Event::Scrub { chunk, confirmed, keep: None });
     }
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
@@ -434,7 +434,7 @@ mod tests {
     use super::*;
     use crate::{
         checksummed_payload::Payload,
-        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, Sums, WriteKind},
+        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, WriteKind},
         store::Geometry,
         worker::{event_loop::Worker, scrub::ScrubScheduler, testing},
     };
@@ -549,7 +549,7 @@ mod tests {
             worker.on_durable(durable);
             for bad in [&[][..], &[LayerBlock::in_base_layer(5)]] {
                 worker.pgs.events_mut().clear();
-                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None });
+                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None, from: Default::default() });
                 while worker.pgs.events().is_empty() {
                     let fetched = fetched.recv().await.unwrap();
                     worker.disk_reader().on_completion(fetched);
@@ -558,7 +558,7 @@ mod tests {
                     panic!("{:?}", worker.pgs.events())
                 };
                 assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
-                assert!(matches!(&verified.sums, Sums::Plain(sums) if sums.len() == 256));
+                assert_eq!(verified.digests.blocks.len(), 256);
                 let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
                 (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * 4096 + 17));
             }

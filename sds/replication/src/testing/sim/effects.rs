@@ -64,7 +64,7 @@ impl World {
             }
             Effect::Read { .. }
             | Effect::ListVersions { .. }
-            | Effect::ReadSums { .. }
+            | Effect::ReadDigests { .. }
             | Effect::FindUnreadable { .. }
             | Effect::ReadBlocks { .. }
             | Effect::Verify { .. }

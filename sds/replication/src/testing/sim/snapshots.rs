@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use pflex_proto::ids::{DeviceId, Epoch, LayerId, PgId, VtreeId};
+use pflex_proto::ids::{ChunkId, DeviceId, Epoch, LayerId, PgId, VtreeId};
 use pflex_proto::layer_tree::Tree;
 
 use super::{
@@ -21,7 +21,7 @@ use super::{
     store::{BLOCKS, Data, layers::blocks_of},
     world::{Item, MS, SimEvent, World},
 };
-use crate::{Effect, Event, Head, Trees, WriteKind, testing::bugs::Bug};
+use crate::{Effect, Event, Head, Round, Trees, WriteKind, primary::Phase, replica::Role, testing::bugs::Bug};
 
 /// The bit position at which a simulated block's value encodes the number of the volume that wrote it.
 const VOLUME: u32 = 42;
@@ -381,6 +381,38 @@ impl World {
         for (pg, chunk, before) in merged {
             self.on_row_changed(device, pg, chunk, &before);
         }
+    }
+
+    /// Checks that a secondary which is being reconciled differs by at most one chunk's blocks (layer rule L9). A late
+    /// delta of a resync may arrive meanwhile, and is not bounded.
+    pub(super) fn check_divergence(
+        &self,
+        device: DeviceId,
+        pg: PgId,
+        round: Round,
+        chunk: ChunkId,
+    ) -> Result<(), String> {
+        let own = &self.nodes[&device].pgs[&pg];
+        let Role::Primary(primary) = &own.role else { return Ok(()) };
+        let Phase::Opening(reconcile) = &primary.phase else { return Ok(()) };
+        let Some((peer, tree)) = reconcile.awaiting_delta(round, chunk).zip(own.base.tree_of(chunk)) else {
+            return Ok(());
+        };
+        let node = &self.nodes[&peer.device];
+        let is_current = node.pgs.get(&pg).is_some_and(|theirs| theirs.base.epoch() == own.base.epoch());
+        if self.mdm.writeback || node.member() != peer || !is_current {
+            return Ok(());
+        }
+        let [here, there] = [device, peer.device].map(|it| self.nodes[&it].stores[&pg].live_layers(chunk, &tree));
+        let layers: std::collections::BTreeSet<_> = here.keys().chain(there.keys()).collect();
+        let differing = |layer| {
+            let [here, there] = [&here, &there].map(|layers| layers.get(layer).copied().unwrap_or_default());
+            (0..BLOCKS).filter(|block| here[*block] != there[*block]).count()
+        };
+        if layers.into_iter().map(differing).sum::<usize>() > BLOCKS {
+            return Err(format!("L9: pg {pg}: a replica differs from {device}'s by more than the size of {chunk}"));
+        }
+        Ok(())
     }
 
     /// Checks that a primary orders no write for which its own store has no space (layer rule L14).

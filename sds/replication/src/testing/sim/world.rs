@@ -23,14 +23,13 @@ use super::{
     rng::Rng,
     small_pages::SmallPages,
     snapshots::{MergePermit, Volumes},
-    store::{BLOCKS, Data},
+    store::Data,
     trace,
     workload::SimRequest,
     zeros::Zeros,
 };
 use crate::{
-    ChunkDelta, Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId,
-    erasure::Coding, primary::Phase, replica::Role,
+    Effect, Event, LeaseGrant, LeaseRequest, Message, Outcome, Pg, Proposal, Recovered, RequestId, erasure::Coding,
 };
 
 pub(super) const MS: u64 = 1_000_000;
@@ -422,14 +421,8 @@ impl World {
         if matches!(event, Event::SyncPermit) && self.coded.as_ref().is_some_and(|pool| pool.pauses_resyncs) {
             return Ok(());
         }
-        // L9 bounds only the deltas of a reconciliation. A late one of a resync may arrive during it.
-        if let Event::DeltaRead { delta: Some(ChunkDelta { more, runs, .. }), chunk, round } = &event
-            && (*more || runs.len() > BLOCKS)
-            && let Role::Primary(primary) = &self.nodes[&device].pgs[&pg].role
-            && matches!(&primary.phase, Phase::Opening(reconcile) if reconcile.awaits_delta(*round, *chunk))
-            && !self.mdm.writeback
-        {
-            return Err(format!("L9: pg {pg}: a replica differs from {device}'s by more than the size of {chunk}"));
+        if let Event::DeltaRead { round, chunk, .. } = &event {
+            self.check_divergence(device, pg, *round, *chunk)?;
         }
         let quiet = matches!(event, Event::Tick { .. } | Event::Durable { .. });
         let told = (self.trace && !quiet).then(|| format!("{event:?}"));

@@ -162,7 +162,9 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
         assert!(matches!(link.next_body().await, Body::VersionList { .. }));
         let sent = (0..(MAX_HELD_FRAMES + 2 * MAX_BATCH) as u64).map(|n| chunk(n % (STORED + 1)));
         for chunk in sent.clone() {
-            device.replicate(&mut link, Body::SumsRequest { round, chunk, tree: None }).await;
+            // Without layers to read, the replies have the order of the requests.
+            let layers = crate::replication::LayerSelection::only([]);
+            device.replicate(&mut link, Body::DigestsRequest { round, chunk, tree: None, layers }).await;
         }
         device.until_held(MAX_HELD_FRAMES).await;
         let mut leases = device.connect(Peer::Lease(PEER)).await;
@@ -172,7 +174,7 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
         assert!(device.counters.held_frames.load(Relaxed) < (MAX_HELD_FRAMES + MAX_BATCH) as u64);
         device.finish_reads();
         for expected in sent {
-            assert!(matches!(link.next_body().await, Body::Sums { chunk, .. } if chunk == expected));
+            assert!(matches!(link.next_body().await, Body::Digests { chunk, .. } if chunk == expected));
         }
         assert_eq!(device.blocking_loads().await, 0);
     })

@@ -16,7 +16,7 @@ use super::{Decoder, Encoder};
 use crate::{
     checksummed_payload::Payload,
     replication::{
-        Body, Extent, Sums, VerifiedChunk,
+        Body, Extent,
         erasure::{CodedBlocks, ListedStack, ShardError, ShardMessage, ShardPage, ShardReply, ShardRequest, StripeKey},
         limits::{AUDIT_PAGE_SHARDS, AUDIT_PAGE_STACKS, DELETION_BATCH},
     },
@@ -35,13 +35,6 @@ const ERRORS: [ShardError; 6] = [
     ShardError::NoSpace,
     ShardError::TreeDeleted,
 ];
-
-pub(super) fn lists_stripes(body: &Body<Payload>) -> bool {
-    let (Body::Sums { sums, .. } | Body::Verified { verified: VerifiedChunk { sums, .. }, .. }) = body else {
-        return false;
-    };
-    matches!(sums, Sums::Layers(_, layers) if layers.iter().any(|layer| !layer.stripes.is_empty()))
-}
 
 /// Returns the blocks of a shard that a message carries.
 pub(super) const fn payload(message: &ShardMessage<Payload>) -> Option<&Payload> {
@@ -216,7 +209,7 @@ impl Decoder<'_> {
         Ok(BlockBitmap::from_words([self.get()?, self.get()?, self.get()?, self.get()?]))
     }
 
-    fn stripe_id(&mut self) -> Result<StripeId, CodecError> {
+    pub(super) fn stripe_id(&mut self) -> Result<StripeId, CodecError> {
         Ok(StripeId { epoch: self.get()?, counter: self.get()? })
     }
 

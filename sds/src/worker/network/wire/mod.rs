@@ -6,7 +6,7 @@
 //!
 //! A message about layers above 0 has the tag [`LAYERED`] and a tree before its own tag, and its lists name layers
 //! ([`snapshot_layer_fields`]). All other messages are encoded as in protocol versions without layers.
-//! [`coded_fields`] has what coded pools add.
+//! [`coded_fields`] has what coded pools add, and [`compat`] how protocol 7 compares replicas.
 
 use std::sync::Arc;
 
@@ -28,6 +28,8 @@ use crate::{
 };
 
 mod coded_fields;
+pub(in crate::worker) mod compat;
+mod digest_fields;
 mod peek;
 mod snapshot_layer_fields;
 
@@ -44,9 +46,6 @@ const MAX_OPERATIONS: usize = 64 << 10;
 /// The byte that precedes the type tag of a replication message that refers to snapshot layers.
 const LAYERED: u8 = 32;
 
-/// Takes the place of [`LAYERED`] if the message's sums list stripes.
-const WITH_STRIPES: u8 = 43;
-
 /// The kind of a coded write. Zeros are 0, and data is 1.
 const CODED_WRITE: u8 = 2;
 
@@ -56,14 +55,12 @@ struct Encoder<'a> {
     trees: &'a mut LastTrees,
     /// The message refers to snapshot layers above 0, so its lists include layer ids.
     layered: bool,
-    /// The sums of each layer are followed by its stripes.
-    with_stripes: bool,
     pieces: Vec<Bytes>,
 }
 
 /// Encodes a message's body into `out` and returns its payload. A single piece of data is not copied.
 pub(crate) fn encode(message: &Message<Payload>, trees: &mut LastTrees, out: &mut Vec<u8>) -> Bytes {
-    let mut encoder = Encoder { out, trees, layered: false, with_stripes: false, pieces: Vec::new() };
+    let mut encoder = Encoder { out, trees, layered: false, pieces: Vec::new() };
     encoder.message(message);
     match encoder.pieces.as_slice() {
         [] => Bytes::new(),
@@ -78,9 +75,15 @@ impl Encoder<'_> {
         self
     }
 
-    fn message(&mut self, message: &Message<Payload>) {
+    /// Writes what precedes the tag. `prefix` marks a message about layers.
+    fn begin(&mut self, message: &Message<Payload>, prefix: u8) -> &mut Self {
         self.put(&message.from).put(&message.to).put(&message.pg).put(&message.epoch);
-        self.begin_layers(&message.body);
+        self.begin_layers(&message.body, prefix);
+        self
+    }
+
+    fn message(&mut self, message: &Message<Payload>) {
+        self.begin(message, LAYERED);
         match &message.body {
             Body::Write { round, previous, committed, write } => {
                 self.put(&1_u8).put(&round.0).put(previous).put(committed).write(write)
@@ -99,8 +102,10 @@ impl Encoder<'_> {
             Body::VersionList { round, highest, watermark, entries, more } => {
                 self.put(&8_u8).put(&round.0).put(highest).put(watermark).put(more).versions(entries)
             }
-            Body::SumsRequest { round, chunk, tree: _ } => self.put(&9_u8).put(&round.0).put(chunk),
-            Body::Sums { round, chunk, sums } => self.put(&10_u8).put(&round.0).put(chunk).sums(sums),
+            Body::DigestsRequest { round, chunk, tree: _, layers } => {
+                self.put(&44_u8).put(&round.0).put(chunk).selection(layers)
+            }
+            Body::Digests { round, chunk, digests } => self.put(&45_u8).put(&round.0).put(chunk).digests(digests),
             Body::Fix { round, chunk, delta, operations } => {
                 self.put(&11_u8).put(&round.0).put(chunk).delta(delta);
                 self.list(operations, Self::operation)
@@ -139,10 +144,12 @@ impl Encoder<'_> {
             Body::GrantHeld { round, id, granted } => self.put(&40_u8).put(&round.0).put(&id.0).put(granted),
             Body::Shard(message) => self.shard_message(message),
             Body::Unreserve { round, chunk } => self.put(&27_u8).put(&round.0).put(chunk),
-            Body::Verify { round, scrub, chunk, tree: _ } => self.put(&28_u8).put(&round.0).put(&scrub.0).put(chunk),
+            Body::Verify { round, scrub, chunk, tree: _, from } => {
+                self.put(&46_u8).put(&round.0).put(&scrub.0).put(chunk).put(from)
+            }
             Body::Verified { round, scrub, chunk, verified } => {
-                let VerifiedChunk { version, sums, bad } = verified;
-                self.put(&29_u8).put(&round.0).put(&scrub.0).put(chunk).put(version).sums(sums).bad_blocks(bad)
+                let VerifiedChunk { version, digests, bad } = verified;
+                self.put(&47_u8).put(&round.0).put(&scrub.0).put(chunk).put(version).digests(digests).bad_blocks(bad)
             }
             Body::Blocks { round, chunk, live_layer, extent, version, data } => {
                 self.put(&26_u8).put(&round.0).put(chunk).live_layer(live_layer);
@@ -274,8 +281,13 @@ impl Decoder<'_> {
                 let (round, highest, watermark, more) = (self.round()?, self.get()?, self.get()?, self.get()?);
                 Body::VersionList { round, highest, watermark, entries: self.versions()?, more }
             }
-            9 => Body::SumsRequest { round: self.round()?, chunk: self.get()?, tree: self.tree() },
-            10 => Body::Sums { round: self.round()?, chunk: self.get()?, sums: self.sums()? },
+            44 => Body::DigestsRequest {
+                round: self.round()?,
+                chunk: self.get()?,
+                tree: self.tree(),
+                layers: self.selection()?,
+            },
+            45 => Body::Digests { round: self.round()?, chunk: self.get()?, digests: self.digests()? },
             11 => Body::Fix {
                 round: self.round()?,
                 chunk: self.get()?,
@@ -316,12 +328,18 @@ impl Decoder<'_> {
                 data: self.data()?,
             },
             27 => Body::Unreserve { round: self.round()?, chunk: self.get()? },
-            28 => Body::Verify { round: self.round()?, scrub: self.round()?, chunk: self.get()?, tree: self.tree() },
-            29 => Body::Verified {
+            46 => Body::Verify {
                 round: self.round()?,
                 scrub: self.round()?,
                 chunk: self.get()?,
-                verified: VerifiedChunk { version: self.get()?, sums: self.sums()?, bad: self.bad_blocks()? },
+                tree: self.tree(),
+                from: self.get()?,
+            },
+            47 => Body::Verified {
+                round: self.round()?,
+                scrub: self.round()?,
+                chunk: self.get()?,
+                verified: VerifiedChunk { version: self.get()?, digests: self.digests()?, bad: self.bad_blocks()? },
             },
             33 => Body::ReserveBlocks {
                 round: self.round()?,
@@ -347,7 +365,7 @@ impl Decoder<'_> {
             40 => Body::GrantHeld { round: self.round()?, id: self.round()?, granted: self.get()? },
             coded_fields::REQUEST => self.shard_request()?,
             coded_fields::REPLY => self.shard_reply()?,
-            other => return Err(CodecError::BadTag { what: "replication message", value: other.into() }),
+            other => self.old_message(other)?,
         };
         Ok(Message { from, to, pg, epoch, body })
     }

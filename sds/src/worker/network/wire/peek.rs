@@ -6,7 +6,7 @@ use pflex_proto::{
     layer_tree::Tree,
 };
 
-use super::{LAYERED, WITH_STRIPES};
+use super::{LAYERED, compat::WITH_STRIPES};
 
 /// Returns the chunk whose row the receiver of this message body needs; `None` if it needs none or is malformed.
 pub(in crate::worker) fn peek_chunk(body: &[u8]) -> Option<ChunkId> {
@@ -27,10 +27,10 @@ fn peek(body: &mut Reader<'_>) -> Result<Option<ChunkId>, CodecError> {
     match tag {
         // `Write`
         1 => _ = (body.get::<Sequence>()?, body.get::<Sequence>()?, body.get::<Version>()?),
-        // `SumsRequest`, `Sums`, `Fix`, `SyncChunk`, `FetchBlocks` and `Blocks`
-        9 | 10 | 11 | 15 | 25 | 26 => {}
+        // `DigestsRequest`, `Digests`, their forms of protocol 7, `Fix`, `SyncChunk`, `FetchBlocks` and `Blocks`
+        44 | 45 | 9 | 10 | 11 | 15 | 25 | 26 => {}
         // `Verify`
-        28 => _ = body.get::<u64>()?,
+        46 | 28 => _ = body.get::<u64>()?,
         _ => return Ok(None),
     }
     body.get().map(Some)

@@ -5,19 +5,17 @@
 
 use std::sync::Arc;
 
-use pflex_proto::{codec::CodecError, data::BLOCK_WORDS, layer_tree::Tree, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
+use pflex_proto::{codec::CodecError, layer_tree::Tree, sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK};
 
-use super::{Decoder, Encoder, LAYERED, WITH_STRIPES, coded_fields};
+use super::{Decoder, Encoder, LAYERED, coded_fields, compat::WITH_STRIPES};
 use crate::{
     checksummed_payload::Payload,
-    replication::{BlockRun, Body, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums},
+    replication::{BlockRun, Body, ChunkDelta, LayerBlock, LiveLayer, RunContent, limits::MAX_DELTA_RUNS},
 };
 
-/// Maximum number of layers compared per chunk stack. 1,024 volumes could have more, but the message would be too long
-/// anyway.
-const MAX_LAYERS: usize = 16 << 10;
-/// Maximum number of runs in a delta: 1 MiB of data, plus any runs of zeros and of absent blocks.
-const MAX_RUNS: usize = 64 << 10;
+/// Maximum number of runs in a delta, and of unreadable blocks in a scrub's reply.
+// Expires after 0.7: a server of 0.6.0 sends all layers at once, not a page of `MAX_DELTA_RUNS`.
+const MAX_RUNS: usize = 8 * MAX_DELTA_RUNS;
 
 const ZEROS: u8 = 0;
 const DATA: u8 = 1;
@@ -35,9 +33,9 @@ pub(in crate::worker) struct LastTrees {
 fn tree_of(body: &Body<Payload>) -> Option<Option<&Arc<Tree>>> {
     let compared = match body {
         Body::Write { write, .. } => return (write.layer.0 != 0 || write.reservation.is_some()).then_some(None),
-        Body::SumsRequest { tree, .. } | Body::Verify { tree, .. } => tree,
-        Body::Sums { sums, .. } => return tree_of_sums(sums).map(Some),
-        Body::Verified { verified, .. } => return tree_of_sums(&verified.sums).map(Some),
+        Body::DigestsRequest { tree, .. } | Body::Verify { tree, .. } => tree,
+        Body::Digests { digests, .. } => &digests.tree,
+        Body::Verified { verified, .. } => &verified.digests.tree,
         Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => &delta.tree,
         Body::FetchBlocks { live_layer, .. } | Body::Blocks { live_layer, .. } => &live_layer.tree,
         _ => return None,
@@ -45,20 +43,12 @@ fn tree_of(body: &Body<Payload>) -> Option<Option<&Arc<Tree>>> {
     compared.as_ref().map(Some)
 }
 
-const fn tree_of_sums(sums: &Sums) -> Option<&Arc<Tree>> {
-    match sums {
-        Sums::Plain(_) => None,
-        Sums::Layers(tree, _) => Some(tree),
-    }
-}
-
 impl Encoder<'_> {
-    /// Writes the prefix of a layered message: `LAYERED`, then 0 for no tree, 1 followed by a tree, or 2 for the tree
+    /// Writes the prefix of a layered message: `prefix`, then 0 for no tree, 1 followed by a tree, or 2 for the tree
     /// last sent.
-    pub(super) fn begin_layers(&mut self, body: &Body<Payload>) {
+    pub(super) fn begin_layers(&mut self, body: &Body<Payload>, prefix: u8) {
         let Some(tree) = tree_of(body) else { return };
-        (self.layered, self.with_stripes) = (true, coded_fields::lists_stripes(body));
-        let prefix = if self.with_stripes { WITH_STRIPES } else { LAYERED };
+        self.layered = true;
         self.put(&prefix);
         match tree {
             None => self.put(&0_u8),
@@ -68,20 +58,6 @@ impl Encoder<'_> {
                 self.put(&1_u8).put(&**tree)
             }
         };
-    }
-
-    pub(super) fn sums(&mut self, sums: &Sums) -> &mut Self {
-        match sums {
-            Sums::Plain(blocks) => self.put(blocks),
-            Sums::Layers(_, layers) => self.list(layers, |encoder, entry| {
-                encoder.put(&entry.layer);
-                entry.written.iter().chain(&entry.zeroed).for_each(|word| _ = encoder.put(word));
-                encoder.put(&entry.sums);
-                if encoder.with_stripes {
-                    encoder.locations(&entry.stripes);
-                }
-            }),
-        }
     }
 
     pub(super) fn bad_blocks(&mut self, bad: &[LayerBlock]) -> &mut Self {
@@ -151,21 +127,6 @@ impl Decoder<'_> {
     /// Returns the snapshot layer tree that came with the message being decoded.
     pub(super) fn tree(&self) -> Option<Arc<Tree>> {
         self.layered.clone().flatten()
-    }
-
-    pub(super) fn sums(&mut self) -> Result<Sums, CodecError> {
-        let Some(tree) = self.tree() else { return Ok(Sums::Plain(self.body.list(BLOCKS_PER_CHUNK as usize)?)) };
-        let layers = self.list(MAX_LAYERS, |decoder| {
-            let layer = decoder.get()?;
-            let (mut written, mut zeroed) = ([0; BLOCK_WORDS], [0; BLOCK_WORDS]);
-            for word in written.iter_mut().chain(&mut zeroed) {
-                *word = decoder.get()?;
-            }
-            let sums = decoder.body.list(BLOCKS_PER_CHUNK as usize)?;
-            let stripes = if decoder.with_stripes { decoder.locations(written)? } else { Vec::new() };
-            Ok(LayerSums { layer, written, zeroed, sums, stripes })
-        })?;
-        Ok(Sums::Layers(tree, layers))
     }
 
     pub(super) fn bad_blocks(&mut self) -> Result<Vec<LayerBlock>, CodecError> {

@@ -24,7 +24,7 @@ pub(crate) fn corrupt_before_request(world: &mut World, device: DeviceId, pg: Pg
 /// Sometimes corrupts a block on the sender just as it compares the chunk (reconciliation or resync) or fetches another
 /// of its blocks for a repair.
 pub(crate) fn corrupt_before_message(world: &mut World, sender: DeviceId, pg: PgId, body: &Body<Data>) {
-    if let Body::SumsRequest { chunk, .. } | Body::FetchBlocks { chunk, .. } = body
+    if let Body::DigestsRequest { chunk, .. } | Body::FetchBlocks { chunk, .. } = body
         && world.faulty
         && world.decay.percent(5)
     {
@@ -123,7 +123,9 @@ pub(crate) fn scrub_sometimes(world: &mut World, device: DeviceId, pg: PgId) -> 
     };
     let Some(chunk) = chunk else { return Ok(()) };
     let confirmed = world.decay.percent(50);
-    world.step(device, pg, Event::Scrub { chunk, confirmed })
+    // Any other difference must be reported, and fails the run.
+    let keep = world.falsified.contains(&chunk).then_some(device);
+    world.step(device, pg, Event::Scrub { chunk, confirmed, keep })
 }
 
 /// Checks a scrub result: replicas must be equal unless the test made them differ (invariant I4).
@@ -153,7 +155,9 @@ pub(crate) fn scrub_everything(world: &mut World) {
             if world.decay.percent(30) {
                 let device = *world.decay.pick(&replicas);
                 let block = world.decay.below(BLOCKS as u64) as usize;
-                if device != primary && world.nodes[&device].stores[&pg].version(chunk).is_some() {
+                let store = &world.nodes[&device].stores[&pg];
+                // An unreadable block has no content that could differ.
+                if device != primary && store.version(chunk).is_some() && !store.applied.bad.contains(&(chunk, block)) {
                     world.falsified.insert(chunk);
                     let node = world.nodes.get_mut(&device).expect("known node");
                     node.stores.get_mut(&pg).expect("a replica has a store").falsify(chunk, block);

@@ -10,9 +10,9 @@ use pflex_proto::layer_tree::{LayerResolution, Merge, Tree, View};
 
 use super::{
     BLOCK, BLOCKS, Chunk, Data, Image, PgStore,
-    coded::{self, checksum, is_coded},
+    coded::{self, is_coded},
 };
-use crate::{BlockRun, ChunkDelta, Extent, LayerBlock, LayerSums, LiveLayer, RunContent, Sums, testing::bugs::Bug};
+use crate::{BlockRun, ChunkDelta, Extent, LayerBlock, LiveLayer, RunContent};
 
 /// A simulated chunk's block values in each snapshot layer. Layers without any value are omitted.
 pub(crate) type Layers = BTreeMap<LayerId, [Option<u64>; BLOCKS]>;
@@ -218,76 +218,8 @@ impl PgStore {
             .collect()
     }
 
-    pub(super) fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
+    pub(crate) fn live_layers(&self, chunk: ChunkId, tree: &Tree) -> Layers {
         self.applied.chunks.get(&chunk).map(|stored| stored.live_layers(tree, chunk.index)).unwrap_or_default()
-    }
-
-    pub(crate) fn layer_sums(&self, chunk: ChunkId, tree: &Tree) -> Vec<LayerSums> {
-        let of = |(layer, blocks): (LayerId, [Option<u64>; BLOCKS])| {
-            let mut written = [0; 4];
-            (0..BLOCKS).filter(|block| blocks[*block].is_some()).for_each(|block| written[0] |= 1 << block);
-            LayerSums {
-                layer,
-                written,
-                zeroed: [0; 4],
-                sums: blocks.iter().flatten().map(|value| checksum(*value)).collect(),
-                stripes: self.applied.coded(blocks).iter().map(|of| (of.header().id(), of.blocks())).collect(),
-            }
-        };
-        self.live_layers(chunk, tree).into_iter().map(of).collect()
-    }
-
-    /// Returns a delta of at most `BLOCKS` values, the limit of one message. `top_first` reverses the layer order.
-    pub(crate) fn layered_delta(
-        &self,
-        chunk: ChunkId,
-        tree: &std::sync::Arc<Tree>,
-        theirs: &[LayerSums],
-        top_first: bool,
-    ) -> Option<ChunkDelta<Data>> {
-        let own = self.live_layers(chunk, tree);
-        let compares_locations = !Bug::IgnoreLocations.is_planted();
-        let sum = |layer: LayerId, block: usize| {
-            let of = theirs.iter().find(|sums| sums.layer == layer)?;
-            let position = (of.written[0] & ((1 << block) - 1)).count_ones() as usize;
-            (of.written[0] >> block & 1 == 1).then(|| {
-                let stripe = of.stripes.iter().find(|(_, blocks)| blocks.contains(block as u8));
-                (of.sums[position], stripe.map(|(id, _)| *id).filter(|_| compares_locations))
-            })
-        };
-        let mut layers: Vec<LayerId> = own.keys().copied().chain(theirs.iter().map(|sums| sums.layer)).collect();
-        layers.sort_unstable();
-        layers.dedup();
-        if top_first {
-            layers.reverse();
-        }
-        let (mut runs, mut budget, mut more) = (Vec::new(), BLOCKS, false);
-        let bad = self.bad_layers(chunk, tree);
-        for (layer, block) in layers.into_iter().flat_map(|layer| (0..BLOCKS).map(move |block| (layer, block))) {
-            let value = own.get(&layer).and_then(|blocks| blocks[block]);
-            let coded = value.and_then(|value| self.applied.coded_block(block, value));
-            let stripe = coded.as_ref().map(|coded| coded.header().id()).filter(|_| compares_locations);
-            if value.map(|value| (checksum(value), stripe)) == sum(layer, block) {
-                continue;
-            }
-            if let Some(coded) = coded {
-                let content = RunContent::Coded(std::sync::Arc::new(coded));
-                runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, content });
-                continue;
-            }
-            if value.is_some() && budget == 0 {
-                more = true;
-                break;
-            }
-            if value.is_some() && bad.contains(&LayerBlock { layer, block: block as u16 }) {
-                return None;
-            }
-            budget -= usize::from(value.is_some());
-            let content = value.map_or(RunContent::Absent, |value| RunContent::Data(vec![value]));
-            runs.push(BlockRun { layer, first_block: block as u16, blocks: 1, content });
-        }
-        let version = self.version(chunk);
-        Some(ChunkDelta { version, tree: Some(std::sync::Arc::clone(tree)), runs, more })
     }
 
     /// Reads blocks of one snapshot layer from the simulated store; `None` if any is absent, coded or unreadable.
@@ -301,17 +233,6 @@ impl PgStore {
             })
         };
         blocks_of(extent).map(read).collect()
-    }
-}
-
-/// Returns a simulated chunk's block checksums, per snapshot layer in use if there is a layer tree.
-pub(crate) fn sums(store: &PgStore, chunk: ChunkId, tree: Option<std::sync::Arc<Tree>>) -> Sums {
-    match tree {
-        None => Sums::Plain(store.sums(chunk)),
-        Some(tree) => {
-            let layers = store.layer_sums(chunk, &tree);
-            Sums::Layers(tree, layers)
-        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! A model of one device's store for one PG: applied state, durable state, and what survives a crash.
 
 mod coded;
+mod digests;
 pub(super) mod layers;
 pub(super) mod reads;
 
@@ -344,7 +345,7 @@ impl PgStore {
     /// Silently alters a simulated block's data, keeping its checksum valid, so that the replicas differ.
     pub(super) fn falsify(&mut self, chunk: ChunkId, block: usize) {
         for image in [&mut self.applied, &mut self.durable] {
-            image.chunks.get_mut(&chunk).expect("the chunk exists").blocks[block] ^= 1 << 40 | 1;
+            image.chunks.get_mut(&chunk).expect("the chunk exists").blocks[block] ^= 1 << 40;
         }
     }
 
@@ -387,29 +388,6 @@ impl PgStore {
         let to = entries.get(limit - 1).map_or(range.to, |last| ListCursor::After(last.chunk));
         entries.retain(|entry| above.zip(entry.version).is_none_or(|(above, version)| version.sequence > above));
         VersionPage { range: ChunkRange { to, ..range }, entries, examined, pg_chunks: self.applied.chunks.len() }
-    }
-
-    pub(super) fn sums(&self, chunk: ChunkId) -> Vec<u32> {
-        match self.applied.chunks.get(&chunk) {
-            Some(chunk) => chunk.blocks.iter().map(|value| *value as u32).collect(),
-            None => Vec::new(),
-        }
-    }
-
-    /// Returns the blocks that differ from another replica's checksums; `None` if the chunk has an unreadable one.
-    pub(super) fn delta(&self, chunk: ChunkId, theirs: &[u32]) -> Option<ChunkDelta<Data>> {
-        if !self.unreadable(chunk, Extent::CHUNK).is_empty() {
-            return None;
-        }
-        let version = self.applied.chunks.get(&chunk).and_then(|chunk| chunk.version);
-        let blocks = self.blocks(chunk);
-        let differs = |block: &usize| theirs.get(*block).copied().unwrap_or(0) != blocks[*block] as u32;
-        let run = |block: usize| {
-            let content = if blocks[block] == 0 { RunContent::Zeros } else { RunContent::Data(vec![blocks[block]]) };
-            BlockRun { layer: LayerId(0), first_block: block as u16, blocks: 1, content }
-        };
-        let runs = (0..BLOCKS).filter(differs).map(run).collect();
-        Some(ChunkDelta { version, tree: None, runs, more: false })
     }
 }
 

@@ -2,12 +2,9 @@
 
 use pflex_proto::ids::{DeviceId, PgId};
 
-use super::{
-    Data,
-    layers::{in_base_layer, sums},
-};
+use super::{Data, layers::in_base_layer};
 use crate::{
-    Effect, Event, Extent, Sums, VerifiedChunk,
+    Effect, Event, LayerSelection,
     erasure::CodedEvent,
     testing::{bugs::Bug, sim::world::World},
 };
@@ -15,6 +12,7 @@ use crate::{
 impl World {
     pub(crate) fn sample(&self, device: DeviceId, pg: PgId, effect: Effect<Data>) -> Event<Data> {
         let store = &self.nodes[&device].stores[&pg];
+        let are_pages_small = self.next.is_multiple_of(2);
         match effect {
             Effect::Read { request, chunk, view, extent } => {
                 let data = store.read(chunk, view.as_deref(), extent);
@@ -28,13 +26,12 @@ impl World {
                 let limit = self.small_pages.as_ref().map_or(usize::MAX, |pages| pages.chunks);
                 Event::Listed { round, page: store.list(above, range, limit) }
             }
-            Effect::ReadSums { round, chunk, tree } => Event::SumsRead { round, chunk, sums: sums(store, chunk, tree) },
-            Effect::ReadDelta { round, chunk, theirs: Sums::Plain(theirs) } => {
-                Event::DeltaRead { round, chunk, delta: store.delta(chunk, &theirs) }
+            Effect::ReadDigests { round, chunk, tree, layers } => {
+                Event::DigestsRead { round, chunk, digests: store.verify(chunk, tree, layers, are_pages_small).digests }
             }
-            Effect::ReadDelta { round, chunk, theirs: Sums::Layers(tree, theirs) } => {
-                let image = store.layered_delta(chunk, &tree, &theirs, self.next.is_multiple_of(2));
-                Event::DeltaRead { round, chunk, delta: image }
+            Effect::ReadDelta { round, chunk, theirs } => {
+                let (delta, next) = store.delta(chunk, &theirs, are_pages_small);
+                Event::DeltaRead { round, chunk, delta, next }
             }
             Effect::FindUnreadable { round, chunk, tree, extent } => {
                 let blocks = match tree {
@@ -55,13 +52,9 @@ impl World {
                 let version = store.version(chunk);
                 Event::BlocksRead { round, chunk, live_layer, extent, version, data }
             }
-            Effect::Verify { round, chunk, tree } => {
-                let bad = match &tree {
-                    None => in_base_layer(store.unreadable(chunk, Extent::CHUNK)),
-                    Some(tree) => store.bad_layers(chunk, tree),
-                };
-                let (version, sums) = (store.version(chunk), sums(store, chunk, tree));
-                Event::Verified { round, chunk, verified: VerifiedChunk { version, sums, bad } }
+            Effect::Verify { round, chunk, tree, from } => {
+                let verified = store.verify(chunk, tree, LayerSelection::starting_at(from), are_pages_small);
+                Event::Verified { round, chunk, verified }
             }
             other => panic!("not a store read: {other:?}"),
         }

@@ -41,13 +41,6 @@ fn sync(tree: Option<Arc<Tree>>, blocks: u16) -> Body<Payload> {
     Body::SyncChunk { round: Round(5), chunk: ChunkId::default(), delta }
 }
 
-/// Returns the sums of two layers with blocks 0 and 1, of which the second layer has `in_stripes` there.
-fn sums(in_stripes: &[u8]) -> Sums {
-    let layer = |layer, stripes| LayerSums { layer, written: [3, 0, 0, 0], zeroed: [0; 4], sums: vec![7, 8], stripes };
-    let stripes = in_stripes.iter().map(|block| (ID, BlockBitmap::from_iter([*block]))).collect();
-    Sums::Layers(Arc::default(), vec![layer(LayerId(0), Vec::new()), layer(LayerId(1), stripes)])
-}
-
 fn request(request: ShardRequest<Payload>) -> Body<Payload> {
     Body::Shard(Box::new(ShardMessage::Request(Round(5), request)))
 }
@@ -76,12 +69,9 @@ pub(super) fn bodies() -> Vec<Body<Payload>> {
     let page = ShardReply::Page(ShardPage { end: ListCursor::End, stacks });
     let replies = [ShardReply::Done, ShardReply::Data(data(1, 4)), ShardReply::Digest(77), page];
     let replies = replies.into_iter().chain(errors.map(ShardReply::Failed));
-    let verified = VerifiedChunk { version: None, sums: sums(&[1]), bad: Vec::new() };
     let mut all = vec![
         write(coded().span()),
         sync(Some(Arc::default()), 3),
-        Body::Sums { round, chunk, sums: sums(&[0, 1]) },
-        Body::Verified { round, scrub: round, chunk, verified },
         put(2),
         request(ShardRequest::Get(key, 1..2)),
         request(ShardRequest::Verify(key)),
@@ -101,13 +91,11 @@ fn the_data_of_shards_is_checked_like_any_other() {
 
 #[test]
 fn coded_fields_that_contradict_one_another_are_rejected() {
-    let (round, chunk) = (Round(5), ChunkId::default());
+    let chunk = ChunkId::default();
     for (what, body) in [
         ("a write's extent is not the span", write(Extent::CHUNK)),
         ("a run is not the span", sync(Some(Arc::default()), 2)),
         ("a coded run has no tree", sync(None, 3)),
-        ("a stripe has an unwritten block", Body::Sums { round, chunk, sums: sums(&[2]) }),
-        ("a block is in two stripes", Body::Sums { round, chunk, sums: sums(&[1, 1]) }),
         ("the shard is another position's", put(0)),
         ("the scheme lacks the position", put(3)),
         ("the range is empty", request(ShardRequest::Get(StripeKey { chunk, id: ID }, 1..1))),

@@ -4,7 +4,9 @@ use pflex_proto::ids::{ChunkId, DeviceId, Incarnation, SdcId, SdsId, Sequence, V
 use proptest::prelude::*;
 
 use super::*;
-use crate::replication::{BlockRun, ChunkDelta, LayerBlock, LayerSums, LiveLayer, RunContent, Sums};
+use crate::replication::{
+    BlockRun, BlockState, ChunkDelta, Digest, Digests, LayerBlock, LayerSelection, LiveLayer, RunContent,
+};
 
 mod coded;
 
@@ -20,6 +22,13 @@ fn operations() -> Vec<OperationEntry> {
     let client = ClientKey { sdc: SdcId(1), volume: VolumeId(2) };
     let version = Version { epoch: Epoch(3), sequence: Sequence(4) };
     vec![OperationEntry { client, operation: OperationId(9), version, chunk: ChunkId::default() }]
+}
+
+fn digests(tree: Option<Arc<Tree>>, layer: LayerId) -> Digests {
+    let coded = BlockState::Coded(pflex_erasure::StripeId { epoch: 3, counter: 4 });
+    let states = [BlockState::Data(Digest::of(&[1])), BlockState::Unknown, BlockState::Zeros, coded];
+    let blocks = (252..).zip(states).map(|(block, state)| (LayerBlock { layer, block }, state)).collect();
+    Digests { tree, layers: LayerSelection { until: Some(LayerId(9)), ..LayerSelection::only([layer]) }, blocks }
 }
 
 fn bodies() -> Vec<Body<Payload>> {
@@ -76,8 +85,8 @@ fn bodies() -> Vec<Body<Payload>> {
             entries: vec![ChunkEntry { chunk, version: None }, ChunkEntry { chunk, version: Some(version) }],
             more: true,
         },
-        Body::SumsRequest { round, chunk, tree: None },
-        Body::Sums { round, chunk, sums: Sums::Plain(vec![1, 2, 3]) },
+        Body::DigestsRequest { round, chunk, tree: None, layers: LayerSelection::ALL },
+        Body::Digests { round, chunk, digests: digests(None, LayerId(0)) },
         Body::Fix { round, chunk, delta: image.clone(), operations: operations() },
         Body::Fixed { round, chunk },
         Body::Open { round, last: seq, operations: snapshot.clone() },
@@ -90,14 +99,14 @@ fn bodies() -> Vec<Body<Payload>> {
         Body::Reserve { round, chunk, spare: true },
         Body::Reserved { round, chunk, granted: true },
         Body::Unreserve { round, chunk },
-        Body::Verify { round, scrub: Round(5), chunk, tree: None },
+        Body::Verify { round, scrub: Round(5), chunk, tree: None, from: LayerId(0) },
         Body::Verified {
             round,
             scrub: Round(5),
             chunk,
             verified: VerifiedChunk {
                 version: Some(version),
-                sums: Sums::Plain(vec![1, 2]),
+                digests: digests(None, LayerId(0)),
                 bad: vec![LayerBlock::in_base_layer(0), LayerBlock::in_base_layer(255)],
             },
         },
@@ -126,28 +135,21 @@ fn layered_bodies() -> Vec<Body<Payload>> {
         run(LayerId(0), RunContent::Zeros),
     ];
     let image = ChunkDelta { version, tree: tree.clone(), runs, more: true };
-    let of = LayerSums {
-        layer: head,
-        written: [3, 0, 0, 0],
-        zeroed: [0, 1 << 63, 0, 0],
-        sums: vec![7, 8],
-        stripes: Vec::new(),
-    };
-    let sums = Sums::Layers(tree.clone().unwrap(), vec![of]);
+    let digests = digests(tree.clone(), head);
     let bad = vec![LayerBlock { layer: head, block: 9 }];
-    let verified = VerifiedChunk { version, sums: sums.clone(), bad };
+    let verified = VerifiedChunk { version, digests: digests.clone(), bad };
     let live = LiveLayer { layer: head, tree: tree.clone() };
     let Body::Write { write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
     let write = OrderedWrite { layer: head, reservation: Some(ReservationId::new(77)), ..write };
     let (previous, committed) = (Sequence(1), Sequence(1));
     vec![
         Body::Write { round, previous, committed, write },
-        Body::SumsRequest { round, chunk, tree: tree.clone() },
-        Body::SumsRequest { round, chunk, tree: other },
-        Body::Sums { round, chunk, sums },
+        Body::DigestsRequest { round, chunk, tree: tree.clone(), layers: LayerSelection::ALL },
+        Body::DigestsRequest { round, chunk, tree: other, layers: LayerSelection::ALL },
+        Body::Digests { round, chunk, digests },
         Body::Fix { round, chunk, delta: image.clone(), operations: operations() },
         Body::SyncChunk { round, chunk, delta: image },
-        Body::Verify { round, scrub: round, chunk, tree },
+        Body::Verify { round, scrub: round, chunk, tree, from: head },
         Body::Verified { round, scrub: round, chunk, verified },
         Body::FetchBlocks { round, chunk, live_layer: live.clone(), extent: Extent::block(9) },
         Body::Blocks { round, chunk, live_layer: live, extent: Extent::block(9), version, data: Some(data(1, 5)) },
@@ -209,8 +211,8 @@ fn peeking_finds_the_chunk_of_each_message_that_needs_its_row() {
     for mut message in bodies().into_iter().chain(layered_bodies()).chain(coded::bodies()).map(message) {
         let chunk = match &mut message.body {
             Body::Write { write: OrderedWrite { chunk, .. }, .. }
-            | Body::SumsRequest { chunk, .. }
-            | Body::Sums { chunk, .. }
+            | Body::DigestsRequest { chunk, .. }
+            | Body::Digests { chunk, .. }
             | Body::Fix { chunk, .. }
             | Body::SyncChunk { chunk, .. }
             | Body::FetchBlocks { chunk, .. }
@@ -234,27 +236,29 @@ fn peeking_finds_the_chunk_of_each_message_that_needs_its_row() {
 #[test]
 fn messages_without_layers_keep_their_original_encoding() {
     let mut all = Vec::new();
-    for message in bodies().into_iter().map(message) {
+    let has_digests = |body: &Body<Payload>| {
+        matches!(body, Body::DigestsRequest { .. } | Body::Digests { .. } | Body::Verify { .. } | Body::Verified { .. })
+    };
+    for message in bodies().into_iter().filter(|body| !has_digests(body)).map(message) {
         let payload = encode(&message, &mut LastTrees::default(), &mut all);
         all.extend_from_slice(&payload);
     }
-    assert_eq!((all.len(), crc32c::crc32c(&all)), (47987, 0x7cdc_bd44));
+    assert_eq!((all.len(), crc32c::crc32c(&all)), (47610, 0x7d31_b1cf));
 }
 
 #[test]
-fn sums_without_stripes_keep_their_encoding() {
-    let Body::Sums { sums: Sums::Layers(tree, layers), .. } = layered_bodies().swap_remove(3) else {
-        panic!("it is the fourth one")
-    };
-    let (mut bytes, sent) = (Vec::new(), message(layered_bodies().swap_remove(3)));
-    encode(&sent, &mut LastTrees::default(), &mut bytes);
-    let mut expected = [sent.from.to_bytes(), sent.to.to_bytes(), sent.pg.to_bytes(), sent.epoch.to_bytes()].concat();
-    expected.extend([32, 1].into_iter().chain(tree.to_bytes()).chain([10]).chain(5_u64.to_le_bytes()));
-    expected
-        .extend(ChunkId::default().to_bytes().into_iter().chain(1_u32.to_le_bytes()).chain(layers[0].layer.to_bytes()));
-    expected.extend(layers[0].written.iter().chain(&layers[0].zeroed).flat_map(|word| word.to_le_bytes()));
-    expected.extend(layers[0].sums.to_bytes());
-    assert_eq!(bytes, expected);
+fn the_checksums_of_protocol_7_show_only_which_blocks_a_replica_has() {
+    let sent = message(Body::Refused);
+    let mut bytes = [sent.from.to_bytes(), sent.to.to_bytes(), sent.pg.to_bytes(), sent.epoch.to_bytes()].concat();
+    bytes.extend([32, 1].into_iter().chain(Tree::new().to_bytes()).chain([10]).chain(5_u64.to_le_bytes()));
+    bytes.extend(ChunkId::default().to_bytes().into_iter().chain(1_u32.to_le_bytes()).chain(LayerId(0).to_bytes()));
+    bytes.extend([3_u64, 0, 0, 0, 4, 0, 0, 0].iter().flat_map(|word| word.to_le_bytes()));
+    bytes.extend(vec![7_u32, 8].to_bytes());
+    let states = [BlockState::Unknown, BlockState::Unknown, BlockState::Zeros];
+    let blocks = (0..).map(LayerBlock::in_base_layer).zip(states).collect();
+    let digests = Digests { blocks, ..Digests::empty(Some(Arc::default())) };
+    let expected = message(Body::Digests { round: Round(5), chunk: ChunkId::default(), digests });
+    assert_eq!(decode(&bytes, Bytes::new(), &mut LastTrees::default()), Ok(expected));
 }
 
 #[test]

@@ -1,15 +1,25 @@
 //! Tests of deltas, scrubs and repairs of layered chunk stacks, on a real store.
 
+mod collisions;
+
 use std::sync::Arc;
 
-use pflex_proto::ids::{Epoch, Sequence};
+use pflex_proto::{
+    ids::{ChunkId, Epoch, LayerId, PgId, Sequence, Version},
+    layer_tree::Tree,
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
+};
 use tokio::sync::mpsc;
 
-use super::*;
+use super::reader::ReadCompletion;
 use crate::{
+    checksummed_payload::Payload,
     device::MemoryDevice,
-    replication::{ClientKey, Effect, EffectTicket, OrderedWrite, WriteKind},
-    store::Geometry,
+    replication::{
+        BlockRun, ChunkDelta, ClientKey, Digests, Effect, EffectTicket, Event, Extent, LayerBlock, LayerSelection,
+        LiveLayer, OrderedWrite, Round, RunContent, WriteKind,
+    },
+    store::{BlockRange, Geometry, LayerRun, Run},
     worker::{event_loop::Worker, testing},
 };
 
@@ -62,12 +72,17 @@ impl TestReplica {
 
     /// Fills one block of a snapshot layer on the test replica with a byte, or zeroes it.
     async fn write(&mut self, layer: LayerId, block: u16, fill: Option<u8>) {
+        let kind = fill.map_or(WriteKind::Zeroes, |fill| WriteKind::Data(bytes(fill)));
+        self.write_extent(layer, Extent::block(block), kind).await;
+    }
+
+    async fn write_extent(&mut self, layer: LayerId, extent: Extent, kind: WriteKind<Payload>) {
         let write = OrderedWrite {
             version: version(self.ticket + 1),
             chunk: stack(),
             layer,
-            extent: Extent::block(block),
-            kind: fill.map_or(WriteKind::Zeroes, |fill| WriteKind::Data(bytes(fill))),
+            extent,
+            kind,
             reservation: None,
             client: ClientKey { sdc: Default::default(), volume: Default::default() },
             operation: Default::default(),
@@ -88,11 +103,24 @@ impl TestReplica {
         self.worker.pgs.events_mut().pop_front().expect("just seen").1
     }
 
-    /// Returns the delta that makes `other` equal to this replica.
-    async fn delta_for(&mut self, other: &Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
-        let theirs = checksums(&other.worker.store, stack(), Some(Arc::clone(tree))).unwrap();
+    async fn digests(&mut self, tree: Option<&Arc<Tree>>, from: LayerId) -> Digests {
+        let layers = LayerSelection::starting_at(from);
+        let found = self.execute(Effect::ReadDigests { round: Round(1), chunk: stack(), tree: tree.cloned(), layers });
+        let Event::DigestsRead { digests, .. } = found.await else { panic!("expected `DigestsRead`") };
+        Digests { layers: LayerSelection { from, ..digests.layers }, ..digests }
+    }
+
+    /// Returns the delta for the first page of `theirs`, and where the next page begins.
+    async fn delta(&mut self, theirs: Digests) -> (ChunkDelta<Payload>, Option<LayerId>) {
         let found = self.execute(Effect::ReadDelta { round: Round(1), chunk: stack(), theirs }).await;
-        let Event::DeltaRead { delta: Some(delta), .. } = found else { panic!("{found:?}") };
+        let Event::DeltaRead { delta: Some(delta), next, .. } = found else { panic!("{found:?}") };
+        (delta, next)
+    }
+
+    /// Returns the delta that makes `other` equal to this replica, whose stack fits into one page.
+    async fn delta_for(&mut self, other: &mut Self, tree: &Arc<Tree>) -> ChunkDelta<Payload> {
+        let (delta, next) = self.delta(other.digests(Some(tree), LayerId(0)).await).await;
+        assert_eq!(next, None);
         delta
     }
 
@@ -192,9 +220,9 @@ async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
     .await;
 }
 
-/// Shows why `Pg::may_merge` forbids merging layers between sending checksums and receiving the delta.
+/// Shows why `Pg::may_merge` forbids merging layers between sending digests and receiving the delta.
 #[tokio::test]
-async fn a_stack_merged_between_its_checksums_and_a_delta_loses_a_block() {
+async fn a_stack_merged_between_its_digests_and_a_delta_loses_a_block() {
     local(async {
         for merges in [false, true] {
             let (with, without, [snapshot, head]) = trees();
@@ -212,48 +240,6 @@ async fn a_stack_merged_between_its_checksums_and_a_delta_loses_a_block() {
             other.fix(delta).await;
             assert_eq!(other.first_bytes(&without, head).await[1] == 2, !merges);
         }
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn replicas_that_differ_by_more_than_one_message_converge_in_parts() {
-    local(async {
-        let mut tree = Tree::new();
-        let mut heads = vec![LayerId(0)];
-        (0..3).for_each(|_| heads.push(tree.add_layer(*heads.last().unwrap()).unwrap()));
-        let tree = Arc::new(tree);
-        let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
-        for (fill, layer) in (1..).zip(&heads) {
-            let run = Run::data(BlockRange::WHOLE, vec![fill; 256 * BLOCK_SIZE as usize].into());
-            let changes = vec![LayerRun { layer: *layer, run, is_zero_marker: true }];
-            let fix = crate::store::Fix {
-                pg: PG,
-                chunk: stack(),
-                version: Some(version(fill.into())),
-                runs: vec![],
-                operations: vec![],
-            };
-            primary.worker.store.fix_stack(fix, changes).unwrap();
-        }
-        joiner.change(|ticket| Effect::MarkUnsynced { ticket, chunk: stack() }).await;
-        let mut parts = 0;
-        loop {
-            let delta = primary.delta_for(&joiner, &tree).await;
-            let blocks: u16 = delta.runs.iter().map(|run| run.blocks).sum();
-            assert!(blocks <= 256, "one message");
-            if blocks == 0 {
-                break;
-            }
-            assert_eq!(delta.more, parts < 3);
-            joiner.change(|ticket| Effect::WriteBlocks { ticket, chunk: stack(), delta }).await;
-            parts += 1;
-        }
-        assert_eq!(parts, 4);
-        assert_eq!(
-            checksums(&joiner.worker.store, stack(), Some(Arc::clone(&tree))).unwrap(),
-            checksums(&primary.worker.store, stack(), Some(tree)).unwrap()
-        );
     })
     .await;
 }
@@ -282,7 +268,7 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
         }
         let [replica, other] = &mut replicas;
         let (round, chunk) = (Round(3), stack());
-        let verify = || Effect::Verify { round, chunk, tree: Some(Arc::clone(&tree)) };
+        let verify = || Effect::Verify { round, chunk, tree: Some(Arc::clone(&tree)), from: LayerId(0) };
         let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
         (0..16).for_each(|unit| replica.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
         let Event::Verified { verified, .. } = replica.execute(verify()).await else { panic!("expected `Verified`") };

@@ -1,0 +1,240 @@
+//! Reads a page of a chunk stack's layers, for comparison with another replica (safety rule S42).
+//!
+//! **Invariant:** the version, the layers and the data of a page are those of one moment, whatever is written later.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pflex_erasure::BlockBitmap;
+use pflex_proto::{
+    ids::{ChunkId, LayerId, Version},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
+};
+
+use super::{conversions::is_zero_block, deltas::stripes_in_use};
+use crate::{
+    checksummed_payload::Payload,
+    replication::{
+        BlockRun, BlockState, ChunkDelta, Digests, Extent, LayerBlock, LayerSelection, RunContent, VerifiedChunk,
+        erasure::CodedBlocks,
+    },
+    store::{BlockRange, CodedRun, Read, ReadData, RowError, views::Reads},
+};
+
+/// Blocks that are hashed before the event loop gets a turn: about 0.1 ms.
+const BLOCKS_PER_TURN: usize = 64;
+
+/// Some layers of a chunk stack. `R` is a read in flight, or its data if it has succeeded.
+#[derive(Debug)]
+pub(super) struct Page<R = Option<ReadData>> {
+    version: Option<Version>,
+    selection: LayerSelection,
+    is_plain: bool,
+    layers: BTreeMap<LayerId, Layer<R>>,
+}
+
+#[derive(Debug)]
+struct Layer<R> {
+    /// The blocks that have data on this device.
+    local: BlockBitmap,
+    zeroed: BlockBitmap,
+    stripes: Vec<CodedRun>,
+    /// Cover `local`, in ascending order.
+    reads: Vec<(BlockRange, R)>,
+}
+
+impl Page<Read> {
+    /// Starts reading the first page of the layers that `theirs` describes. A read of several blocks fails as a whole,
+    /// so only reading `by_block` shows which are unreadable.
+    pub(super) fn read(store: &mut Reads, chunk: ChunkId, theirs: &Digests, by_block: bool) -> Result<Self, RowError> {
+        let tree = theirs.tree.as_deref();
+        let mut layers = stored_layers(store, chunk, theirs)?;
+        let mut sizes: BTreeMap<_, _> = theirs.blocks.keys().map(|at| (at.layer, 0)).collect();
+        let size = |layer: &Layer<Read>| span(layer.local).map_or(0, |span| span.count().into());
+        sizes.extend(layers.iter().map(|(id, layer)| (*id, size(layer))));
+        let selection = theirs.layers.first_page(&sizes);
+        layers.retain(|id, _| selection.contains(*id));
+        for (id, layer) in &mut layers {
+            let view = tree.map(|tree| tree.layer_view(*id));
+            let ranges: Vec<_> = if by_block {
+                layer.local.iter().filter_map(|block| BlockRange::new(block.into(), 1)).collect()
+            } else {
+                span(layer.local).into_iter().collect()
+            };
+            let mut read = |range| match &view {
+                None => store.read(chunk, range),
+                Some(view) => store.read_located(Some(view), chunk, range).into_parts().0,
+            };
+            layer.reads = ranges.into_iter().map(|range| (range, read(range))).collect();
+        }
+        let version = store.chunk(chunk).and_then(|entry| entry.version);
+        Ok(Self { version, selection, is_plain: tree.is_none(), layers })
+    }
+
+    /// Waits for the disk.
+    pub(super) async fn finish(self) -> Page {
+        let mut layers = BTreeMap::new();
+        for (id, Layer { local, zeroed, stripes, reads: started }) in self.layers {
+            let mut reads = Vec::with_capacity(started.len());
+            for (range, read) in started {
+                reads.push((range, read.await.ok()));
+            }
+            layers.insert(id, Layer { local, zeroed, stripes, reads });
+        }
+        Page { version: self.version, selection: self.selection, is_plain: self.is_plain, layers }
+    }
+}
+
+impl Page {
+    pub(super) fn is_readable(&self) -> bool {
+        self.layers.values().flat_map(|layer| &layer.reads).all(|(_, read)| read.is_some())
+    }
+
+    /// Returns the layer at which the next page begins.
+    pub(super) const fn next(&self) -> Option<LayerId> {
+        self.selection.until
+    }
+
+    /// Adds the page's blocks to `digests`.
+    pub(super) async fn describe(&self, mut digests: Digests) -> VerifiedChunk {
+        let mut bad = Vec::new();
+        for at in self.layers.keys().copied().flat_map(blocks_of) {
+            let Some(state) = self.block(at) else { continue };
+            if state == BlockState::Unknown {
+                bad.push(at);
+            }
+            digests.blocks.insert(at, state.digest());
+            yield_sometimes(digests.blocks.len()).await;
+        }
+        digests.layers = self.selection.clone();
+        VerifiedChunk { version: self.version, digests, bad }
+    }
+
+    /// Returns the blocks that the other replica is not known to have; `None` if one of the page is unreadable.
+    pub(super) async fn delta(&self, theirs: Digests) -> Option<ChunkDelta<Payload>> {
+        let mut differing: BTreeMap<LayerId, BlockBitmap> = BTreeMap::new();
+        let their_layers = theirs.blocks.keys().map(|at| at.layer).filter(|layer| self.selection.contains(*layer));
+        differing.extend(their_layers.chain(self.layers.keys().copied()).map(|layer| (layer, BlockBitmap::EMPTY)));
+        let mut hashed = 0;
+        for (layer, blocks) in &mut differing {
+            for at in blocks_of(*layer) {
+                if !theirs.matches(at, self.block(at)) {
+                    blocks.insert(at.block as u8);
+                }
+                if matches!(theirs.blocks.get(&at), Some(BlockState::Data(_))) {
+                    hashed += 1;
+                    yield_sometimes(hashed).await;
+                }
+            }
+        }
+        let mut runs = Vec::new();
+        for (layer, blocks) in differing {
+            runs.extend(self.runs(layer, blocks)?);
+        }
+        Some(ChunkDelta { version: self.version, tree: theirs.tree, runs, more: false })
+    }
+
+    /// Returns what the page has at `at`; `None` for an absent block.
+    fn block(&self, at: LayerBlock) -> Option<BlockState<&[u8]>> {
+        let layer = self.layers.get(&at.layer)?;
+        let block = at.block as u8;
+        if layer.zeroed.contains(block) {
+            return Some(BlockState::Zeros);
+        }
+        if !layer.local.contains(block) {
+            let stripe = layer.stripes.iter().find(|run| run.coded.blocks.contains(block))?;
+            return Some(BlockState::Coded(stripe.coded.header.id()));
+        }
+        let Some((range, Some(read))) = layer.read_of(at.block) else { return Some(BlockState::Unknown) };
+        let bytes = &read.data[usize::from(at.block - range.first()) * BLOCK_SIZE as usize..][..BLOCK_SIZE as usize];
+        (!(self.is_plain && is_zero_block(bytes))).then_some(BlockState::Data(bytes))
+    }
+
+    /// Groups some `blocks` of a layer into ascending runs; `None` if one is unreadable.
+    fn runs(&self, layer: LayerId, blocks: BlockBitmap) -> Option<Vec<BlockRun<Payload>>> {
+        let own = self.layers.get(&layer);
+        let stripes = own.into_iter().flat_map(|own| &own.stripes);
+        let mut runs: Vec<_> = stripes.filter_map(|run| coded_run(run, blocks)).collect();
+        let state = |block| self.block(LayerBlock { layer, block });
+        let read_of = |block| own?.read_of(block);
+        // The data of a run is a slice of one read.
+        let key = |block: u16| match state(block) {
+            Some(BlockState::Data(_)) => Some(BlockState::Data(read_of(block).map(|(range, _)| range.first()))),
+            Some(BlockState::Unknown) => Some(BlockState::Unknown),
+            Some(BlockState::Zeros) => Some(BlockState::Zeros),
+            Some(BlockState::Coded(stripe)) => Some(BlockState::Coded(stripe)),
+            None => None,
+        };
+        let keyed: Vec<_> = blocks.iter().map(|block| (u16::from(block), key(block.into()))).collect();
+        for run in keyed.chunk_by(|one, next| one.0 + 1 == next.0 && one.1 == next.1) {
+            let (first_block, key) = run[0];
+            let content = match key {
+                Some(BlockState::Data(_)) => {
+                    let (range, read) = read_of(first_block)?;
+                    RunContent::Data(slice(read.as_ref()?, usize::from(first_block - range.first()), run.len()))
+                }
+                Some(BlockState::Unknown) => return None,
+                Some(BlockState::Coded(_)) => continue,
+                Some(BlockState::Zeros) => RunContent::Zeros,
+                None if self.is_plain => RunContent::Zeros,
+                None => RunContent::Absent,
+            };
+            runs.push(BlockRun { layer, first_block, blocks: run.len() as u16, content });
+        }
+        runs.sort_by_key(|run| run.first_block);
+        Some(runs)
+    }
+}
+
+impl<R> Layer<R> {
+    fn read_of(&self, block: u16) -> Option<&(BlockRange, R)> {
+        self.reads.get(self.reads.partition_point(|(range, _)| range.blocks().end <= block))
+    }
+}
+
+/// Lists the layers that `theirs` selects, without reading their data.
+fn stored_layers(store: &Reads, chunk: ChunkId, theirs: &Digests) -> Result<BTreeMap<LayerId, Layer<Read>>, RowError> {
+    let tree = theirs.tree.clone().unwrap_or_default();
+    // Without a tree, a read of coded blocks fails instead.
+    let stripes = if theirs.tree.is_some() { stripes_in_use(store, chunk, &tree)? } else { Vec::new() };
+    let is_wanted = |layer| theirs.layers.contains(layer) && (theirs.tree.is_some() || layer == LayerId(0));
+    let layers = store.sums(chunk, &tree)?.into_iter().filter(|sums| is_wanted(sums.layer)).map(|sums| {
+        let stripes: Vec<_> = stripes.iter().filter(|run| run.layer == sums.layer).cloned().collect();
+        let local =
+            stripes.iter().fold(BlockBitmap::from_words(sums.written), |local, run| local.without(run.coded.blocks));
+        (sums.layer, Layer { local, zeroed: BlockBitmap::from_words(sums.zeroed), stripes, reads: Vec::new() })
+    });
+    Ok(layers.collect())
+}
+
+fn span(blocks: BlockBitmap) -> Option<BlockRange> {
+    let first = u16::from(blocks.iter().next()?);
+    BlockRange::new(first, u16::from(blocks.iter().last()?) + 1 - first)
+}
+
+fn blocks_of(layer: LayerId) -> impl Iterator<Item = LayerBlock> {
+    BlockRange::WHOLE.blocks().map(move |block| LayerBlock { layer, block })
+}
+
+fn slice(read: &ReadData, first: usize, count: usize) -> Payload {
+    let bytes = read.data.slice(first * BLOCK_SIZE as usize..(first + count) * BLOCK_SIZE as usize);
+    Payload::verified(bytes, &read.checksums[first..first + count])
+}
+
+/// Returns those blocks of a stripe that are `wanted`, if there are any.
+fn coded_run(run: &CodedRun, wanted: BlockBitmap) -> Option<BlockRun<Payload>> {
+    let (blocks, checksums): (Vec<_>, Vec<_>) = run.coded.iter().filter(|(block, _)| wanted.contains(*block)).unzip();
+    let coded = CodedBlocks::new(Arc::clone(&run.coded.header), blocks.into_iter().collect(), checksums)?;
+    let Extent { offset, length } = coded.span();
+    Some(BlockRun {
+        layer: run.layer,
+        first_block: (offset / BLOCK_SIZE) as u16,
+        blocks: (length / BLOCK_SIZE) as u16,
+        content: RunContent::Coded(Arc::new(coded)),
+    })
+}
+
+async fn yield_sometimes(hashed: usize) {
+    if hashed.is_multiple_of(BLOCKS_PER_TURN) {
+        tokio::task::yield_now().await;
+    }
+}
