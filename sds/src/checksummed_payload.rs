@@ -1,16 +1,18 @@
 //! Data that passes through the data thread together with its checksums, so that no block is checksummed twice.
 
 use bytes::Bytes;
+use pflex_checksum::{ChecksumKind, first_damaged};
 use pflex_proto::{data::BlockSums, sizes_and_chunk_to_pg::BLOCK_SIZE};
 
-/// Data of a chunk and, if it is whole blocks, the CRC32C of each 4 KiB block.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// Data of a chunk and, if it is whole blocks, the checksum of each 4 KiB block.
+#[derive(Clone, Debug)]
 pub struct Payload {
     /// The chunk data that the block checksums cover.
     pub data: Bytes,
     /// One checksum per block; empty if the data is not block-aligned.
     pub checksums: BlockSums,
 }
+pflex_checksum::equal_with_checksums!(Payload { data });
 
 impl Payload {
     /// Creates a payload from data and its already verified block checksums.
@@ -19,21 +21,28 @@ impl Payload {
     }
 
     /// Creates a payload from chunk data, and computes its checksums if the data is whole blocks.
-    pub fn computed(data: Bytes) -> Self {
-        let whole = data.len().is_multiple_of(BLOCK_SIZE as usize);
-        let blocks =
-            if whole { data.chunks_exact(BLOCK_SIZE as usize).map(crc32c::crc32c).collect() } else { [].into() };
-        Self { data, checksums: blocks }
+    pub fn new(kind: ChecksumKind, data: Bytes) -> Self {
+        let is_whole = data.len().is_multiple_of(BLOCK_SIZE as usize);
+        let checksums = if is_whole { kind.of_blocks(&data) } else { BlockSums::default() };
+        Self { data, checksums }
+    }
+
+    /// Like [`Self::new`], with the kind of checksum that any device may store.
+    #[cfg(test)]
+    pub(crate) fn computed(data: Bytes) -> Self {
+        Self::new(ChecksumKind::Crc32c, data)
     }
 
     /// Returns whether the checksums, if there are any, match the data.
     pub fn checksums_match(&self) -> bool {
         self.checksums.is_empty()
             || (self.data.len() == self.checksums.len() * BLOCK_SIZE as usize
-                && self
-                    .data
-                    .chunks_exact(BLOCK_SIZE as usize)
-                    .zip(self.checksums.iter())
-                    .all(|(b, c)| crc32c::crc32c(b) == *c))
+                && first_damaged(&self.checksums, &self.data).is_none())
+    }
+
+    /// Like [`Self::checksums_match`], and converts the checksums to `kind` in the same pass.
+    #[must_use]
+    pub fn verify_as(&mut self, kind: ChecksumKind) -> bool {
+        self.checksums.is_empty() || kind.convert_blocks(&mut self.checksums, &self.data)
     }
 }

@@ -13,11 +13,12 @@
 //! use pflex_erasure::*;
 //!
 //! let scheme = "4+2".parse()?;
-//! let format = StripeFormat { scheme, compression: Compression::Lz4, block_size: BlockSize::STANDARD };
+//! let checksum = pflex_checksum::ChecksumKind::Xxh3;
+//! let format = StripeFormat { scheme, compression: Compression::Lz4, block_size: BlockSize::STANDARD, checksum };
 //! let data = bytes::Bytes::from(vec![7; 1 << 20]);
-//! let checksums: Vec<u32> = data.chunks(4096).map(crc32c::crc32c).collect();
+//! let checksums: Vec<_> = checksum.of_blocks(&data);
 //! let id = StripeId { epoch: 3, counter: 1 };
-//! let Stripe { header, shards } = Stripe::build(format, id, BlockBitmap::FULL, &data, &checksums)?;
+//! let Stripe { header, shards, .. } = Stripe::build(format, id, BlockBitmap::FULL, &data, &checksums)?;
 //!
 //! // Block 5, while the first holder is down.
 //! let wanted = BlockBitmap::from_iter([5]);

@@ -1,49 +1,74 @@
 //! The checksums of consecutive blocks.
 
-use std::ops::Deref;
+use std::ops::{Deref, DerefMut};
 
+use pflex_checksum::Checksum;
 use smallvec::SmallVec;
 
 use crate::{
     codec::{CodecError, Reader, Wire},
-    sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
 
-/// The CRC32C of each 4 KiB block of a range within a chunk. Those of up to 16 KiB need no allocation.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct BlockSums(SmallVec<[u32; 4]>);
+/// The first data protocol version whose block checksums may be of either kind. Earlier ones have only CRC32C.
+pub const XXH3_SINCE: u16 = 8;
+
+const _: () = assert!(pflex_checksum::BLOCK_BYTES == BLOCK_SIZE as usize);
+
+/// The checksum of each 4 KiB block of a range within a chunk. Those of up to 16 KiB need no allocation.
+#[derive(Clone, Debug, Default)]
+pub struct BlockSums(SmallVec<[Checksum; 4]>);
 
 impl Deref for BlockSums {
-    type Target = [u32];
+    type Target = [Checksum];
 
     #[inline]
-    fn deref(&self) -> &[u32] {
+    fn deref(&self) -> &[Checksum] {
         &self.0
     }
 }
 
-impl FromIterator<u32> for BlockSums {
-    fn from_iter<I: IntoIterator<Item = u32>>(sums: I) -> Self {
+impl DerefMut for BlockSums {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut [Checksum] {
+        &mut self.0
+    }
+}
+
+impl FromIterator<Checksum> for BlockSums {
+    fn from_iter<I: IntoIterator<Item = Checksum>>(sums: I) -> Self {
         Self(sums.into_iter().collect())
     }
 }
 
-impl From<&[u32]> for BlockSums {
+impl From<&[Checksum]> for BlockSums {
     #[inline]
-    fn from(sums: &[u32]) -> Self {
+    fn from(sums: &[Checksum]) -> Self {
         Self(SmallVec::from_slice(sums))
     }
 }
 
-impl From<Vec<u32>> for BlockSums {
-    fn from(sums: Vec<u32>) -> Self {
+impl From<Vec<Checksum>> for BlockSums {
+    fn from(sums: Vec<Checksum>) -> Self {
         Self(sums.into())
     }
 }
 
-impl<const N: usize> From<[u32; N]> for BlockSums {
-    fn from(sums: [u32; N]) -> Self {
+impl<const N: usize> From<[Checksum; N]> for BlockSums {
+    fn from(sums: [Checksum; N]) -> Self {
         sums[..].into()
+    }
+}
+
+impl Wire for Checksum {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.to_le_bytes());
+    }
+
+    #[inline]
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
+        Ok(Self::from_le_bytes(reader.get::<u32>()?.to_le_bytes()))
     }
 }
 
@@ -59,6 +84,12 @@ impl Wire for BlockSums {
         if count > limit {
             return Err(CodecError::TooLong { count, limit });
         }
-        Ok(reader.take(count * size_of::<u32>())?.as_chunks().0.iter().map(|sum| u32::from_le_bytes(*sum)).collect())
+        Ok(reader
+            .take(count * size_of::<Checksum>())?
+            .as_chunks()
+            .0
+            .iter()
+            .map(|sum| Checksum::from_le_bytes(*sum))
+            .collect())
     }
 }

@@ -1,5 +1,7 @@
 //! Requests about layers: changed-block queries against a snapshot, and copying the blocks of a volume move.
 
+use pflex_checksum::Checksum;
+
 use super::IoHeader;
 use crate::{
     ids::{ChunkId, Epoch, OperationId, PgId, SdcId, VolumeId},
@@ -22,7 +24,7 @@ wire_fields!(ChangesRequest { io, since });
 
 /// Writes blocks of a closed (immutable) snapshot layer into the destination snapshot tree of a volume move (layer rule
 /// L16). Answered when they are durable.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct CopyRequest {
     /// The placement group of the chunk that a volume move copies blocks into.
     pub pg: PgId,
@@ -34,8 +36,8 @@ pub struct CopyRequest {
     pub offset: u32,
     /// The length in bytes of the data that a volume move copies; a whole number of blocks.
     pub length: u32,
-    /// CRC32C of each block of the payload. Empty: the blocks are zeros, and there is no payload.
-    pub checksums: Vec<u32>,
+    /// The checksum of each block of the payload. Empty: the blocks are zeros, and there is no payload.
+    pub checksums: Vec<Checksum>,
     /// A client write that the destination PG must record as executed, to deduplicate retries (layer rule L17).
     pub executed: Option<ExecutedWrite>,
 }

@@ -11,8 +11,10 @@ mod diff_and_copy_requests;
 mod flow_control;
 mod zeros_query;
 
+use pflex_checksum::{ChecksumKind, first_damaged};
+
 pub use self::{
-    block_sums::BlockSums,
+    block_sums::{BlockSums, XXH3_SINCE},
     candidate_query::{CANDIDATES_SINCE, CandidatesReply, CandidatesRequest, MAX_CANDIDATES},
     diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite},
     flow_control::{FLOW_CONTROL_SINCE, Pause, Progress},
@@ -154,9 +156,9 @@ pub struct SessionOpened {
 wire_fields!(SessionOpened { session, nonce, log_time });
 
 /// Checksums of a request's or reply's bytes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub enum Checksums {
-    /// CRC32C of each 4 KiB block, for block-aligned ranges.
+    /// The checksum of each 4 KiB block, for block-aligned ranges.
     Blocks(BlockSums),
     /// One CRC32C of an IO's whole payload, used if the range is not block-aligned.
     Bytes(u32),
@@ -189,10 +191,18 @@ impl Checksums {
     /// Computes the checksums of `data`, which starts `offset` bytes into its chunk.
     pub fn compute(offset: u32, data: &[u8]) -> Self {
         if offset.is_multiple_of(BLOCK_SIZE) && data.len().is_multiple_of(BLOCK_SIZE as usize) {
-            Self::Blocks(data.chunks_exact(BLOCK_SIZE as usize).map(crc32c::crc32c).collect())
+            Self::Blocks(ChecksumKind::Xxh3.of_blocks(data))
         } else {
             Self::Bytes(crc32c::crc32c(data))
         }
+    }
+
+    /// Converts the checksums of `data` for a peer before [`XXH3_SINCE`]. That of a damaged block stays wrong.
+    pub fn into_crc32c(mut self, data: &[u8]) -> Self {
+        if let Self::Blocks(blocks) = &mut self {
+            _ = ChecksumKind::Crc32c.convert_blocks(blocks, data);
+        }
+        self
     }
 
     /// Whether these checksums match `data` at `offset` in its chunk.
@@ -202,10 +212,7 @@ impl Checksums {
             Self::Blocks(blocks) => {
                 offset.is_multiple_of(BLOCK_SIZE)
                     && data.len() == blocks.len() * BLOCK_SIZE as usize
-                    && data
-                        .chunks_exact(BLOCK_SIZE as usize)
-                        .zip(blocks.iter())
-                        .all(|(block, crc)| crc32c::crc32c(block) == *crc)
+                    && first_damaged(blocks, data).is_none()
             }
         }
     }
@@ -272,7 +279,7 @@ pub struct ReadRequest {
 wire_fields!(ReadRequest { io });
 
 /// The reply to a read. The data follows as payload, unless the range is a hole.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct ReadReply {
     /// The range that was read is unwritten or zeroed: the reply has no payload and stands for zeros.
     pub hole: bool,
@@ -346,7 +353,7 @@ pub const BULK_DATA_SINCE: u16 = 7;
 pub const MAX_SMALL_WRITE_BYTES: u32 = 256 << 10;
 
 /// Writes a range of a chunk.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct WriteRequest {
     /// The IO session, and the chunk and byte range to write.
     pub io: IoHeader,

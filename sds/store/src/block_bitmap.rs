@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use pflex_proto::sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK, CHUNK_SIZE};
+use pflex_proto::sizes_and_chunk_to_pg::{BLOCKS_PER_CHUNK, CHUNK_SIZE};
 
 use super::types::BlockRange;
 
@@ -78,12 +78,6 @@ impl BlockSet {
         range.blocks().for_each(|block| set.insert(block));
         set
     }
-}
-
-/// CRC32C of a block of zeros.
-pub fn zero_crc() -> u32 {
-    static CRC: LazyLock<u32> = LazyLock::new(|| crc32c::crc32c(&[0; BLOCK_SIZE as usize]));
-    *CRC
 }
 
 /// Returns `length` zero bytes, at most one chunk's worth, without copying.

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::{ChunkId, ChunkIndex, LayerId, PgId, Version, VtreeId},
@@ -18,7 +19,7 @@ use pflex_proto::{
 };
 
 use super::{
-    block_bitmap::{BlockSet, zero_crc, zeros},
+    block_bitmap::{BlockSet, zeros},
     journal::record::{Kind, Record, UnitId, UpperChanges},
     layers::{BlockMapping, BlockSlot, Layers, extent_map::Extent, free_slot},
     types::{BlockRange, ChunkState, Ticket},
@@ -46,7 +47,7 @@ pub(super) struct Stable {
     /// The chunk's blocks that were written; the others read as zeros.
     pub(super) written: BlockSet,
     /// Checksums of the chunk's written blocks; `None` if no block was written.
-    pub(super) checksums: Option<Box<[u32; BLOCKS_PER_CHUNK as usize]>>,
+    pub(super) checksums: Option<Box<[Checksum; BLOCKS_PER_CHUNK as usize]>>,
     pub(super) overlay: BTreeMap<u16, DirtyBlock>,
     /// Number of the last journal record applied to the chunk. Replay skips records up to this number.
     pub(super) record: u64,
@@ -173,7 +174,8 @@ impl Stable {
             }
             let is_placed = placed.is_some() && run.is_large();
             planted!(ForgetJournaledEnds => let is_placed = placed.is_some());
-            let checksums = self.checksums.get_or_insert_with(|| Box::new([0; BLOCKS_PER_CHUNK as usize]));
+            let checksums =
+                self.checksums.get_or_insert_with(|| Box::new([Checksum::default(); BLOCKS_PER_CHUNK as usize]));
             for (index, (block, checksum)) in run.blocks.blocks().zip(&run.checksums).enumerate() {
                 checksums[usize::from(block)] = *checksum;
                 self.written.insert(block);
@@ -211,7 +213,7 @@ impl Stable {
         if let Some(checksums) = &self.checksums {
             // Most chunks are full, and a checkpoint encodes hundreds in one turn of the event loop.
             if self.written.len() == checksums.len() {
-                out.extend_from_slice(checksums.map(u32::to_le_bytes).as_flattened());
+                out.extend_from_slice(checksums.map(Checksum::to_le_bytes).as_flattened());
             } else {
                 self.written.iter().for_each(|block| checksums[usize::from(block)].encode(&mut out));
             }
@@ -248,8 +250,8 @@ impl Stable {
         }
         let mut checksums = None;
         if !written.is_empty() {
-            let mut all = Box::new([0; BLOCKS_PER_CHUNK as usize]);
-            let stored = reader.take(4 * written.len())?.as_chunks().0.iter().copied().map(u32::from_le_bytes);
+            let mut all = Box::new([Checksum::default(); BLOCKS_PER_CHUNK as usize]);
+            let stored = reader.take(4 * written.len())?.as_chunks().0.iter().copied().map(Checksum::from_le_bytes);
             if written.len() == all.len() {
                 all.iter_mut().zip(stored).for_each(|(checksum, stored)| *checksum = stored);
             } else {
@@ -284,7 +286,7 @@ impl Stable {
 
     /// Returns where each base layer block in `range` is: in memory, on disk, or a hole. A coded one is a hole.
     pub(super) fn sources(&self, range: BlockRange) -> Vec<BlockSource> {
-        let checksum = |block: u16| self.checksums.as_ref().map_or(0, |all| all[usize::from(block)]);
+        let checksum = |block: u16| self.checksums.as_ref().map_or(Checksum::default(), |all| all[usize::from(block)]);
         range
             .blocks()
             .map(|block| match self.overlay.get(&block) {
@@ -338,15 +340,15 @@ pub(super) enum BlockSource {
     /// The block was never written, or was zeroed.
     Hole,
     /// The block's newest bytes are in memory.
-    Memory { data: Bytes, checksum: u32 },
+    Memory { data: Bytes, checksum: Checksum },
     /// The block is on disk.
-    Disk { checksum: u32 },
+    Disk { checksum: Checksum },
 }
 
 impl BlockSource {
-    pub(super) fn checksum(&self) -> u32 {
+    pub(super) fn checksum(&self) -> Checksum {
         match self {
-            Self::Hole => zero_crc(),
+            Self::Hole => ChecksumKind::Crc32c.of_zeros(),
             Self::Memory { checksum, .. } | Self::Disk { checksum } => *checksum,
         }
     }

@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use pflex_checksum::Checksum;
 use pflex_common::{display::size::format_size, rocksdb_wal_checks::WalError};
 use pflex_erasure::StripeId;
 use pflex_proto::{
@@ -318,16 +319,14 @@ pub enum ApplyError {
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ReadError {
     /// The bytes on disk are not those that were written. They are never returned.
-    #[error("block {block} of chunk {chunk} is corrupt: checksum {found:08x}, expected {expected:08x}")]
+    #[error("block {block} of chunk {chunk} is corrupt: it does not match its checksum {expected:?}")]
     Corrupt {
         /// The chunk in which a block failed its checksum on read.
         chunk: ChunkId,
         /// The index, within its chunk, of the block that failed its checksum on read.
         block: u16,
         /// The checksum that was stored when the now corrupt block was written.
-        expected: u32,
-        /// The checksum of the corrupt bytes that were read from disk.
-        found: u32,
+        expected: Checksum,
     },
     /// The chunk's row is damaged or unreadable.
     #[error("the metadata of chunk {chunk} is unreadable")]

@@ -60,6 +60,7 @@ mod small_reads;
 mod space_allocator;
 mod startup;
 mod superblock;
+mod superblock_changes;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
@@ -83,7 +84,6 @@ use tokio::sync::mpsc;
 #[cfg(any(test, feature = "testing"))]
 pub use self::testing::memory_meta_store::MemoryMeta;
 pub use self::{
-    block_bitmap::zero_crc,
     chunk_table::{ChunkFilter, ChunkSummary, MemoryBudget, end_of_tree, just_before},
     erasure::{
         dropped::{DroppedStripe, DroppedStripes},

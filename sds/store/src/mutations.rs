@@ -415,8 +415,12 @@ impl Store {
         if self.adds_metadata_only(&record) && self.is_metadata_exhausted() {
             return Err(ApplyError::NoSpace { device: self.superblock.uuid });
         }
-        if record.has_stripes() {
+        if let Some(stripes) = record.upper.as_ref().and_then(|above| above.stripes.as_ref()) {
             self.allow_coding()?;
+            // A stripe's checksums cannot be converted, and its primary may have a newer map.
+            if stripes.has_xxh3() {
+                self.allow_xxh3()?;
+            }
         }
         if record.upper.is_some()
             && self.allow_layers().is_err()

@@ -1,5 +1,5 @@
-//! The read path. Blocks in memory are returned at once. Blocks from disk are verified against their CRC32C before they
-//! are returned.
+//! The read path. Blocks in memory are returned at once. Blocks from disk are verified against their checksums before
+//! they are returned.
 //!
 //! A disk read pins its blocks until it completes, so that neither a checkpoint nor a new owner of the unit overwrites
 //! them. Reads issued after a block changed find it in memory, so writeback waits only for earlier reads and cannot be
@@ -17,6 +17,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use pflex_checksum::{Checksum, Verifier};
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId},
@@ -235,21 +236,21 @@ struct ReadJob {
     sources: Vec<BlockSource>,
     /// Index of the read's first block that is on disk; the disk buffer starts with that block.
     first: usize,
-    checksums: Vec<u32>,
+    checksums: Vec<Checksum>,
     version: Option<pflex_proto::ids::Version>,
 }
 
 impl ReadJob {
     fn finish(self, mut buffer: BytesMut) -> Result<ReadData, ReadError> {
         let count = buffer.len() / BLOCK;
+        let mut verifier = Verifier::default();
         for (index, source) in self.sources.iter().enumerate().skip(self.first).take(count) {
             let block = &mut buffer[(index - self.first) * BLOCK..][..BLOCK];
             match source {
                 BlockSource::Disk { checksum } => {
-                    let found = crc32c::crc32c(block);
-                    if found != *checksum {
+                    if !verifier.matches(*checksum, block) {
                         let block = self.range.first() + index as u16;
-                        return Err(ReadError::Corrupt { chunk: self.chunk, block, expected: *checksum, found });
+                        return Err(ReadError::Corrupt { chunk: self.chunk, block, expected: *checksum });
                     }
                 }
                 BlockSource::Memory { data, .. } => block.copy_from_slice(data),

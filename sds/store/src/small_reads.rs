@@ -9,6 +9,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, first_damaged};
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
     data::BlockSums,
@@ -207,10 +208,8 @@ fn on_disk(chunk: &Chunk, range: BlockRange) -> Option<(UnitId, BlockSums)> {
     Some((stable.unit?, sums.into()))
 }
 
-fn verify(SmallRead { chunk, range, .. }: SmallRead, data: &[u8], sums: &[u32]) -> Result<(), ReadError> {
+fn verify(SmallRead { chunk, range, .. }: SmallRead, data: &[u8], sums: &[Checksum]) -> Result<(), ReadError> {
     debug_assert_eq!(data.len(), range.bytes(), "a device returns no short read");
-    let found = data.chunks_exact(BLOCK_SIZE as usize).map(crc32c::crc32c);
-    let mut blocks = range.blocks().zip(sums.iter().copied().zip(found));
-    let corrupt = blocks.find(|(_, (expected, found))| expected != found);
-    corrupt.map_or(Ok(()), |(block, (expected, found))| Err(ReadError::Corrupt { chunk, block, expected, found }))
+    let corrupt = |at: usize| ReadError::Corrupt { chunk, block: range.first() + at as u16, expected: sums[at] };
+    first_damaged(sums, data).map(corrupt).map_or(Ok(()), Err)
 }

@@ -11,6 +11,7 @@
 //! ignore, and write as zeros).
 //! On a raw disk, copy 0 shares its block with the start of the disk's [`Label`], which the checksum covers too.
 
+use pflex_checksum::ChecksumKind;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incarnation, SdsId},
@@ -34,6 +35,8 @@ const LAYERED_FORMAT: u32 = 2;
 const SELF_CONTAINED_FORMAT: u32 = 3;
 /// On-disk format version of self-contained devices that may have coded blocks or shards.
 const CODED_FORMAT: u32 = 4;
+/// On-disk format version of devices that may have XXH3 checksums. Flags say what the earlier versions imply.
+const XXH3_FORMAT: u32 = 5;
 const CRC_AT: usize = 12;
 const UNIT: u64 = CHUNK_SIZE as u64;
 /// The smallest journal size: room for a few of the largest group commits.
@@ -169,6 +172,8 @@ pub struct Superblock {
     pub self_contained: bool,
     /// The device may hold coded blocks or shards. Implies `self_contained`. Never reset.
     pub coded: bool,
+    /// The newest kind of block checksum that the device may hold. Never reset.
+    pub checksum: ChecksumKind,
     /// The newest cluster generation in which the device has registered (safety rule S19). Stored only if the device is
     /// self-contained.
     pub cluster_generation: ClusterGeneration,
@@ -178,6 +183,10 @@ pub struct Superblock {
 
 /// The bit of the superblock's flags that stores [`Superblock::reinitialized`].
 const REINITIALIZED: u32 = 1;
+/// The flags that are stored only from format 5 on.
+const LAYERED: u32 = 2;
+const SELF_CONTAINED: u32 = 4;
+const CODED: u32 = 8;
 
 impl Superblock {
     /// Where the journal of every device begins.
@@ -190,11 +199,19 @@ impl Superblock {
 
     const fn format(&self) -> u32 {
         match (self.self_contained, self.layered) {
+            _ if matches!(self.checksum, ChecksumKind::Xxh3) => XXH3_FORMAT,
             (true, _) if self.coded => CODED_FORMAT,
             (true, _) => SELF_CONTAINED_FORMAT,
             (false, true) => LAYERED_FORMAT,
             (false, false) => FORMAT,
         }
+    }
+
+    fn flags(&self) -> u32 {
+        let flag = |flag, is_set| if is_set { flag } else { 0 };
+        let features =
+            flag(LAYERED, self.layered) | flag(SELF_CONTAINED, self.self_contained) | flag(CODED, self.coded);
+        flag(REINITIALIZED, self.reinitialized) | flag(features, self.format() >= XXH3_FORMAT)
     }
 
     fn addresses(geometry: &Geometry) -> [u64; 2] {
@@ -216,7 +233,7 @@ impl Superblock {
         self.incarnation.encode(&mut out);
         self.geometry.journal_bytes.encode(&mut out);
         self.geometry.units.encode(&mut out);
-        (if self.reinitialized { REINITIALIZED } else { 0 }).encode(&mut out);
+        self.flags().encode(&mut out);
         self.geometry.metadata_units.encode(&mut out);
         (if self.self_contained { self.cluster_generation.0 } else { 0 }).encode(&mut out);
         self.journal_key.encode(&mut out);
@@ -247,12 +264,17 @@ impl Superblock {
         if crc != crc32c::crc32c(&copy) {
             return Err(OpenError::Damaged { reason: format!("the copy at offset {address} has a wrong checksum") });
         }
-        if format > CODED_FORMAT {
-            return Err(OpenError::NewerFormat { found: format, known: CODED_FORMAT });
+        if format > XXH3_FORMAT {
+            return Err(OpenError::NewerFormat { found: format, known: XXH3_FORMAT });
         }
         let (mut superblock, own) = Self::decode_fields(&mut reader).map_err(fields)?;
-        (superblock.layered, superblock.self_contained) = (format >= LAYERED_FORMAT, format >= SELF_CONTAINED_FORMAT);
-        superblock.coded = format == CODED_FORMAT;
+        if format == XXH3_FORMAT {
+            superblock.checksum = ChecksumKind::Xxh3;
+        } else {
+            superblock.layered = format >= LAYERED_FORMAT;
+            superblock.self_contained = format >= SELF_CONTAINED_FORMAT;
+            superblock.coded = format == CODED_FORMAT;
+        }
         if own != address {
             return Err(OpenError::Misplaced { at: address, own });
         }
@@ -274,10 +296,15 @@ impl Superblock {
             layered: false,
             self_contained: false,
             coded: false,
+            checksum: ChecksumKind::Crc32c,
             cluster_generation: ClusterGeneration(0),
             journal_key: JournalKey::default(),
         };
-        superblock.reinitialized = reader.get::<u32>()? & REINITIALIZED != 0;
+        let flags: u32 = reader.get()?;
+        superblock.reinitialized = flags & REINITIALIZED != 0;
+        superblock.layered = flags & LAYERED != 0;
+        superblock.self_contained = flags & SELF_CONTAINED != 0;
+        superblock.coded = flags & CODED != 0;
         superblock.geometry.metadata_units = reader.get()?;
         superblock.cluster_generation = ClusterGeneration(reader.get()?);
         superblock.journal_key = reader.get()?;

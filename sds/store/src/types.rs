@@ -1,12 +1,11 @@
 //! Plain data types of the store's interface.
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_proto::{
     ids::{ChunkId, LayerId, OperationId, PgId, SdcId, Sequence, Version, VolatilityId, VolumeId},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
-
-use super::block_bitmap::zero_crc;
 
 /// Identifies a change by its position in this store's submission order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -97,15 +96,16 @@ impl BlockRange {
 }
 
 /// Contiguous blocks and their new content.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Run {
     /// The contiguous blocks of the chunk that are written or zeroed.
     pub blocks: BlockRange,
     /// The blocks' new data; `None` means zeros.
     pub data: Option<Bytes>,
-    /// CRC32C of each block of `data`; empty for zeros.
-    pub checksums: Vec<u32>,
+    /// The checksum of each block of `data`; empty for zeros.
+    pub checksums: Vec<Checksum>,
 }
+pflex_checksum::equal_with_checksums!(Run { blocks, data });
 
 impl Run {
     /// Creates a change that zeroes contiguous blocks, for TRIM and WRITE_ZEROES (safety rule S13).
@@ -113,9 +113,9 @@ impl Run {
         Self { blocks, data: None, checksums: Vec::new() }
     }
 
-    /// Creates a change that writes `data` to contiguous blocks, and computes their checksums.
+    /// Creates a change that writes `data` to contiguous blocks, and computes their CRC32C, which any device may store.
     pub fn data(blocks: BlockRange, data: Bytes) -> Self {
-        let checksums = data.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
+        let checksums = ChecksumKind::Crc32c.of_blocks(&data);
         Self { blocks, data: Some(data), checksums }
     }
 
@@ -261,23 +261,24 @@ pub struct ChunkEntry {
 }
 
 /// The data, checksums and chunk version that a read from a device's store returns.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct ReadData {
     /// The bytes that were read from the chunk.
     pub data: Bytes,
-    /// CRC32C of each block that was read; for a hole, that of a block of zeros.
-    pub checksums: Vec<u32>,
+    /// The checksum of each block that was read; for a hole, that of a block of zeros.
+    pub checksums: Vec<Checksum>,
     /// The chunk's version when the read was issued, or `None` if it is unsynced or absent.
     pub version: Option<Version>,
 }
+pflex_checksum::equal_with_checksums!(ReadData { data, version });
 
 /// All checksums of a chunk.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct Checksums {
     /// The chunk version that these block checksums belong to, or `None` while the chunk is being resynced.
     pub version: Option<Version>,
-    /// CRC32C of each of the chunk's blocks, that of zeros for holes.
-    pub blocks: Vec<u32>,
+    /// The checksum of each of the chunk's blocks, that of zeros for holes.
+    pub blocks: Vec<Checksum>,
 }
 
 /// A PG's stored state, as reported when the device is opened.
@@ -302,14 +303,14 @@ pub struct PgReport {
 
 /// Overlays `bytes` on `old` for read-modify-write (safety rule S15). Returns the new blocks and their checksums, or
 /// `None` if `bytes` does not fit.
-pub fn patch_blocks(old: &[u8], offset: usize, bytes: &[u8]) -> Option<(Bytes, Vec<u32>)> {
+pub fn patch_blocks(kind: ChecksumKind, old: &[u8], offset: usize, bytes: &[u8]) -> Option<(Bytes, Vec<Checksum>)> {
     let mut new = old.to_vec();
     new.get_mut(offset..offset.checked_add(bytes.len())?)?.copy_from_slice(bytes);
-    let checksums = new.chunks(BLOCK_SIZE as usize).map(crc32c::crc32c).collect();
+    let checksums = kind.of_blocks(&new);
     Some((Bytes::from(new), checksums))
 }
 
-/// Checksums of `count` blocks of zeros.
-pub fn zero_checksums(count: usize) -> Vec<u32> {
-    vec![zero_crc(); count]
+/// The checksums with which `count` holes are read.
+pub fn zero_checksums(count: usize) -> Vec<Checksum> {
+    vec![ChecksumKind::Crc32c.of_zeros(); count]
 }

@@ -2,6 +2,7 @@
 //! or the header's digest (E10).
 
 use bytes::Bytes;
+use pflex_checksum::Checksum;
 
 use super::ReadError;
 use super::plan::ShardRange;
@@ -37,7 +38,7 @@ pub struct Verified<T> {
 pub fn assemble(
     header: &StripeHeader,
     wanted: BlockBitmap,
-    checksums: &[u32],
+    checksums: &[Checksum],
     fragments: &[Fragment],
 ) -> Result<Verified<Bytes>, ReadError> {
     if checksums.len() != wanted.len() {
@@ -62,7 +63,7 @@ pub fn rebuild_shard(
 ) -> Result<Verified<Shard>, ReadError> {
     let whole = ShardRange::whole(header, position)?;
     search(header, fragments, |sources| {
-        let shard = Shard::new(position, sources.read(&whole)?, header.block_size());
+        let shard = Shard::new(position, sources.read(&whole)?, header.block_size(), header.checksum_kind());
         let matches = header.digest(position) == Some(shard_digest(&shard.checksums));
         if matches { Ok(shard) } else { Err(ReadError::DigestMismatch { position }) }
     })

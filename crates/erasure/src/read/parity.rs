@@ -4,6 +4,7 @@
 //! dropped a write, and left blocks with the same CRC32C.
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 
 use super::assembly::Fragment;
 use crate::scheme::ShardPosition;
@@ -71,7 +72,8 @@ pub fn check_parity(header: &StripeHeader, fragments: &[Fragment]) -> ParityChec
     }
     match suspects.pop() {
         Some((computed, _)) => ParityCheck::Wrong(computed.position, computed),
-        None if is_parity_alone => ParityCheck::Misbuilt,
+        // No stale block passes a checksum of the new kind.
+        None if is_parity_alone || header.checksum_kind() == ChecksumKind::Xxh3 => ParityCheck::Misbuilt,
         None => ParityCheck::Undecided,
     }
 }
@@ -89,7 +91,7 @@ fn compute(header: &StripeHeader, sources: &[Whole], position: ShardPosition) ->
 }
 
 fn with_digest(header: &StripeHeader, position: ShardPosition, data: Bytes) -> Option<Shard> {
-    let shard = Shard::new(position, data, header.block_size());
+    let shard = Shard::new(position, data, header.block_size(), header.checksum_kind());
     (header.digest(position) == Some(shard_digest(&shard.checksums))).then_some(shard)
 }
 

@@ -6,6 +6,7 @@
 use std::iter;
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind};
 
 use super::blocks::{BlockBitmap, BlockSize};
 use super::compression::Compression;
@@ -25,16 +26,21 @@ pub struct StripeFormat {
     pub compression: Compression,
     /// [`BlockSize::STANDARD`], except in simulators.
     pub block_size: BlockSize,
+    /// The kind of checksum that the blocks and shards get.
+    pub checksum: ChecksumKind,
 }
 
 /// A stripe that is ready to be sent to its holders.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Stripe {
     /// For every replica and holder.
     pub header: StripeHeader,
     /// All k+m shards, in the order of their positions.
     pub shards: Vec<Shard>,
+    /// For the replicas: the checksum of each block, of the stripe's kind.
+    pub checksums: Vec<Checksum>,
 }
+pflex_checksum::equal_with_checksums!(Stripe { header, shards });
 
 /// Why a stripe was not built. The last four are damage in memory, or to the blocks before the call (E16).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +68,7 @@ impl Stripe {
         id: StripeId,
         blocks: BlockBitmap,
         data: &Bytes,
-        checksums: &[u32],
+        checksums: &[Checksum],
     ) -> Result<Self, BuildError> {
         let count = blocks.len();
         if count == 0 {
@@ -84,7 +90,7 @@ struct Unchecked {
 
 impl Unchecked {
     fn encode(format: StripeFormat, data: &Bytes) -> Self {
-        let StripeFormat { scheme, compression, block_size } = format;
+        let StripeFormat { scheme, compression, block_size, .. } = format;
         let (compression, stream, frame_lengths) = match compression.compress(data, scheme, block_size) {
             Some((stream, lengths)) => (compression, stream.into(), lengths),
             None => (Compression::None, data.clone(), Box::default()),
@@ -97,26 +103,31 @@ impl Unchecked {
         Self { format: StripeFormat { compression, ..format }, frame_lengths, shards }
     }
 
-    fn check(self, id: StripeId, blocks: BlockBitmap, checksums: &[u32]) -> Result<Stripe, BuildError> {
-        let StripeFormat { scheme, compression, block_size } = self.format;
-        let shards: Vec<_> = scheme
-            .positions()
-            .zip(self.shards)
-            .map(|(position, data)| Shard::new(position, data, block_size))
-            .collect();
+    fn check(self, id: StripeId, blocks: BlockBitmap, checksums: &[Checksum]) -> Result<Stripe, BuildError> {
+        let StripeFormat { scheme, compression, block_size, checksum: kind } = self.format;
+        let k = scheme.data_shards();
+        // The checksums of an uncompressed data shard are those of its blocks, so one pass gives and checks both.
+        let mut converted = match compression {
+            Compression::None => check_blocks(&self.shards[..k], self.format, blocks, checksums)?,
+            Compression::Lz4 | Compression::Zstd => Vec::new(),
+        };
+        let mut known = converted.chunks(self.shards[0].len() / block_size.bytes());
+        let shard = |(position, data)| match known.next() {
+            Some(checksums) => Shard { position, data, checksums: checksums.to_vec() },
+            None => Shard::new(position, data, block_size, kind),
+        };
+        let shards: Vec<_> = scheme.positions().zip(self.shards).map(shard).collect();
         let digests: Vec<_> = shards.iter().map(|shard| shard_digest(&shard.checksums)).collect();
-        let header =
-            StripeHeader::with_frames(id, scheme, block_size, blocks, &digests, compression, self.frame_lengths)
-                .expect("the frames were made from these blocks");
-        let (data, parity) = shards.split_at(scheme.data_shards());
-        let zero_checksum = crc32c::crc32c(&[0; BlockSize::STANDARD.bytes()][..block_size.bytes()]);
+        let header = StripeHeader::with_frames(id, self.format, blocks, &digests, self.frame_lengths)
+            .expect("the frames were made from these blocks");
+        let (data, parity) = shards.split_at(k);
         match compression {
-            Compression::None => check_blocks(data, blocks, checksums, zero_checksum)?,
-            Compression::Lz4 | Compression::Zstd => check_frames(data, &header, checksums)?,
+            Compression::None => converted.truncate(blocks.len()),
+            Compression::Lz4 | Compression::Zstd => converted = check_frames(data, &header, checksums)?,
         }
-        check_p(data, &parity[0], zero_checksum)?;
-        parity.get(1).map_or(Ok(()), |q| check_q(data, q))?;
-        Ok(Stripe { header, shards })
+        let folds = check_p(data, &parity[0], block_size)?;
+        parity.get(1).map_or(Ok(()), |q| check_q(&folds, q, block_size))?;
+        Ok(Stripe { header, shards, checksums: converted })
     }
 }
 
@@ -131,33 +142,58 @@ fn cut(stream: &Bytes, start: usize, length: usize) -> Bytes {
     padded.into()
 }
 
-fn check_blocks(data: &[Shard], blocks: BlockBitmap, checksums: &[u32], zero_checksum: u32) -> Result<(), BuildError> {
-    let mut found = data.iter().flat_map(|shard| &shard.checksums);
-    if let Some((block, _)) = blocks.iter().zip(checksums).find(|(_, expected)| found.next() != Some(expected)) {
-        return Err(BuildError::BlockMismatch { block });
-    }
-    if found.all(|checksum| *checksum == zero_checksum) { Ok(()) } else { Err(BuildError::PaddingMismatch) }
+/// Returns the checksums of the blocks and of the padding.
+fn check_blocks(
+    data: &[Bytes],
+    StripeFormat { block_size, checksum: kind, .. }: StripeFormat,
+    blocks: BlockBitmap,
+    checksums: &[Checksum],
+) -> Result<Vec<Checksum>, BuildError> {
+    let mut expected = blocks.iter().zip(checksums);
+    let check = |bytes: &[u8]| match expected.next() {
+        Some((block, checksum)) => kind.convert(*checksum, bytes).ok_or(BuildError::BlockMismatch { block }),
+        None => Some(kind.of(bytes)).filter(|_| bytes.iter().all(|byte| *byte == 0)).ok_or(BuildError::PaddingMismatch),
+    };
+    data.iter().flat_map(|shard| shard.chunks(block_size.bytes())).map(check).collect()
 }
 
-fn check_frames(data: &[Shard], header: &StripeHeader, checksums: &[u32]) -> Result<(), BuildError> {
+/// Returns the checksums of the blocks.
+fn check_frames(data: &[Shard], header: &StripeHeader, checksums: &[Checksum]) -> Result<Vec<Checksum>, BuildError> {
     let mut stream = Stream::default();
     iter::zip(0.., data).for_each(|(i, shard)| stream.push(i * header.shard_len(), shard.data.clone()));
-    stream.unpack(header, header.blocks(), checksums).map(drop).map_err(|block| BuildError::BlockMismatch { block })
+    let mismatch = |block| BuildError::BlockMismatch { block };
+    let plain = stream.unpack(header, header.blocks(), checksums).map_err(mismatch)?;
+    let blocks = header.blocks().iter().zip(checksums).zip(plain.chunks(header.block_size().bytes()));
+    blocks
+        .map(|((block, checksum), bytes)| header.checksum_kind().convert(*checksum, bytes).ok_or(mismatch(block)))
+        .collect()
 }
 
-/// CRC32C is affine and k is even, so the checksum of a block of P is the XOR of those of its data and of zeros.
-fn check_p(data: &[Shard], p: &Shard, zero_checksum: u32) -> Result<(), BuildError> {
-    let expected = |offset: usize| data.iter().fold(zero_checksum, |sum, shard| sum ^ shard.checksums[offset]);
-    let wrong = (0..p.checksums.len()).find(|offset| p.checksums[*offset] != expected(*offset));
-    wrong.map_or(Ok(()), |offset| Err(BuildError::ParityMismatch { offset }))
+/// The fold of a block of P is the XOR of the folds of its data. Returns the fold of each data shard.
+fn check_p(data: &[Shard], p: &Shard, block_size: BlockSize) -> Result<Vec<u128>, BuildError> {
+    let size = block_size.bytes();
+    let mut folds = vec![0; data.len()];
+    for (offset, block) in p.data.chunks(size).enumerate() {
+        let mut difference = fold(block);
+        for (shard, of_shard) in data.iter().zip(&mut folds) {
+            let of_block = fold(&shard.data[offset * size..][..size]);
+            *of_shard ^= of_block;
+            difference ^= of_block;
+        }
+        if difference != 0 {
+            return Err(BuildError::ParityMismatch { offset });
+        }
+    }
+    Ok(folds)
 }
 
-/// Checksums do not commute with multiplication, but XOR does: the fold of Q is the Q of the data's folds. That is
-/// computed without the vector kernel. It misses only errors that cancel out, at distances of a multiple of 16 bytes.
-fn check_q(data: &[Shard], q: &Shard) -> Result<(), BuildError> {
+/// The fold of Q is the Q of the data's folds. That is computed without the vector kernel. Folds miss only errors that
+/// cancel out, at distances of a multiple of 16 bytes.
+fn check_q(folds: &[u128], q: &Shard, block_size: BlockSize) -> Result<(), BuildError> {
     let double = |sum: u128| u128::from_ne_bytes(sum.to_ne_bytes().map(|byte| multiply(2, byte)));
-    let expected = data.iter().rev().fold(0, |sum, shard| double(sum) ^ fold(&shard.data));
-    if fold(&q.data) == expected { Ok(()) } else { Err(BuildError::SecondParityMismatch) }
+    let expected = folds.iter().rev().fold(0, |sum, of_shard| double(sum) ^ of_shard);
+    let found = q.data.chunks(block_size.bytes()).fold(0, |sum, block| sum ^ fold(block));
+    if found == expected { Ok(()) } else { Err(BuildError::SecondParityMismatch) }
 }
 
 /// Returns the XOR of all pieces of 16 bytes, the last one padded with zeros.
@@ -174,7 +210,7 @@ mod tests {
     /// Builds a stripe of 37 blocks in which one bit of a shard flips, before or after the parity is computed.
     fn build_damaged(format: StripeFormat, shard: usize, byte: usize, before_parity: bool) -> BuildError {
         let data: Bytes = (0..37 * 64).map(|i| (i / 100) as u8).collect();
-        let checksums: Vec<_> = data.chunks(64).map(crc32c::crc32c).collect();
+        let checksums: Vec<_> = data.chunks(64).map(|block| ChecksumKind::Crc32c.of(block)).collect();
         let mut unchecked = Unchecked::encode(format, &data);
         assert_eq!(unchecked.format, format);
         let mut shards: Vec<_> = unchecked.shards.iter().map(|shard| shard.to_vec()).collect();
@@ -191,7 +227,12 @@ mod tests {
     #[test]
     fn damage_during_encoding_is_found() {
         for (scheme, compression) in Scheme::ALL.into_iter().flat_map(|s| Compression::ALL.map(|c| (s, c))) {
-            let format = StripeFormat { scheme, compression, block_size: BlockSize::new(64).unwrap() };
+            let format = StripeFormat {
+                scheme,
+                compression,
+                block_size: BlockSize::new(64).unwrap(),
+                checksum: ChecksumKind::Xxh3,
+            };
             let k = scheme.data_shards();
             for before_parity in [false, true] {
                 assert_eq!(build_damaged(format, 0, 1, before_parity), BuildError::BlockMismatch { block: 0 });

@@ -4,7 +4,7 @@
 //!
 //! | bytes | field |
 //! |---|---|
-//! | 1, 1, 1 | version (1), k, m |
+//! | 1, 1, 1 | version, k, m. The checksums of the blocks and shards are CRC32C in version 1, and XXH3 in version 2 |
 //! | 1 | compression: 0 none, 1 lz4 block, 2 zstd |
 //! | 8, 8 | id: epoch, counter |
 //! | 32 | the stripe's blocks: block b is bit b mod 8 of byte b / 8 |
@@ -17,12 +17,16 @@
 
 use std::ops::Range;
 
+use pflex_checksum::ChecksumKind;
+
 use super::blocks::{BlockBitmap, BlockSize};
+use super::build::StripeFormat;
 use super::compression::{Compression, FRAME_BLOCKS};
 use super::id::StripeId;
 use crate::scheme::{Scheme, ShardPosition};
 
-const VERSION: u8 = 1;
+const CRC32C_VERSION: u8 = 1;
+const XXH3_VERSION: u8 = 2;
 /// The bytes before the digests.
 const FIXED_LEN: usize = 54;
 
@@ -33,6 +37,7 @@ pub struct StripeHeader {
     scheme: Scheme,
     compression: Compression,
     block_size: BlockSize,
+    checksum: ChecksumKind,
     blocks: BlockBitmap,
     width: u16,
     /// Zero beyond k+m.
@@ -78,7 +83,9 @@ impl StripeHeader {
         blocks: BlockBitmap,
         digests: &[u32],
     ) -> Result<Self, HeaderError> {
-        Self::with_frames(id, scheme, block_size, blocks, digests, Compression::None, Box::default())
+        let format =
+            StripeFormat { scheme, compression: Compression::None, block_size, checksum: ChecksumKind::Crc32c };
+        Self::with_frames(id, format, blocks, digests, Box::default())
     }
 
     /// Decodes exactly one header.
@@ -90,10 +97,11 @@ impl StripeHeader {
     /// Decodes the header at the start of `bytes`. On success, `bytes` is what follows it.
     pub fn decode_prefix(bytes: &mut &[u8], block_size: BlockSize) -> Result<Self, HeaderError> {
         let mut rest = *bytes;
-        let [version] = take(&mut rest)?;
-        if version != VERSION {
-            return Err(HeaderError::UnknownVersion { version });
-        }
+        let checksum = match take(&mut rest)? {
+            [CRC32C_VERSION] => ChecksumKind::Crc32c,
+            [XXH3_VERSION] => ChecksumKind::Xxh3,
+            [version] => return Err(HeaderError::UnknownVersion { version }),
+        };
         let [data, parity, code] = take(&mut rest)?;
         let scheme =
             Scheme::new(data.into(), parity.into()).map_err(|_| HeaderError::UnknownScheme { data, parity })?;
@@ -108,7 +116,8 @@ impl StripeHeader {
         }
         let frames = if compression == Compression::None { 0 } else { blocks.len().div_ceil(FRAME_BLOCKS) };
         let lengths = (0..frames).map(|_| take(&mut rest).map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
-        let header = Self::with_frames(id, scheme, block_size, blocks, digests, compression, lengths)?;
+        let format = StripeFormat { scheme, compression, block_size, checksum };
+        let header = Self::with_frames(id, format, blocks, digests, lengths)?;
         if width != header.width {
             return Err(HeaderError::WrongWidth { width, expected: header.width });
         }
@@ -119,7 +128,11 @@ impl StripeHeader {
     /// Appends the header's [`Self::encoded_len`] bytes.
     pub fn encode(&self, out: &mut impl bytes::BufMut) {
         let (k, m) = (self.scheme.data_shards() as u8, self.scheme.parity_shards() as u8);
-        out.put_slice(&[VERSION, k, m, self.compression.code()]);
+        let version = match self.checksum {
+            ChecksumKind::Crc32c => CRC32C_VERSION,
+            ChecksumKind::Xxh3 => XXH3_VERSION,
+        };
+        out.put_slice(&[version, k, m, self.compression.code()]);
         out.put_u64_le(self.id.epoch);
         out.put_u64_le(self.id.counter);
         self.blocks.words().into_iter().for_each(|word| out.put_u64_le(word));
@@ -153,6 +166,11 @@ impl StripeHeader {
         self.block_size
     }
 
+    /// The kind of the checksums of the stripe's blocks and shards.
+    pub const fn checksum_kind(&self) -> ChecksumKind {
+        self.checksum
+    }
+
     /// The blocks of the chunk that the stripe has, including those that are dead by now.
     pub const fn blocks(&self) -> BlockBitmap {
         self.blocks
@@ -181,11 +199,9 @@ impl StripeHeader {
     /// `frame_lengths` has an entry for each frame, or none without compression.
     pub(super) fn with_frames(
         id: StripeId,
-        scheme: Scheme,
-        block_size: BlockSize,
+        StripeFormat { scheme, compression, block_size, checksum }: StripeFormat,
         blocks: BlockBitmap,
         digests: &[u32],
-        compression: Compression,
         frame_lengths: Box<[u16]>,
     ) -> Result<Self, HeaderError> {
         if blocks.is_empty() {
@@ -195,7 +211,8 @@ impl StripeHeader {
             return Err(HeaderError::WrongDigestCount { scheme, count: digests.len() });
         }
         let digests = std::array::from_fn(|position| digests.get(position).copied().unwrap_or(0));
-        let mut header = Self { id, scheme, compression, block_size, blocks, width: 0, digests, frame_lengths };
+        let mut header =
+            Self { id, scheme, compression, block_size, checksum, blocks, width: 0, digests, frame_lengths };
         for (frame, length) in header.frame_lengths.iter().map(|length| usize::from(*length)).enumerate() {
             let max = header.frame_of(frame * FRAME_BLOCKS).ranks.len() * block_size.bytes();
             if !(1..=max).contains(&length) {

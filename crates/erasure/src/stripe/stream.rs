@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, Verifier};
 
 use super::blocks::BlockBitmap;
 use super::compression::{Compression, Decompressor};
@@ -23,7 +24,12 @@ impl Stream {
 
     /// Returns the `wanted` blocks in ascending order, or the first that does not match its entry of `checksums`.
     /// The stripe must have these blocks, and the parts must cover their frames.
-    pub(crate) fn unpack(&self, header: &StripeHeader, wanted: BlockBitmap, checksums: &[u32]) -> Result<Bytes, u8> {
+    pub(crate) fn unpack(
+        &self,
+        header: &StripeHeader,
+        wanted: BlockBitmap,
+        checksums: &[Checksum],
+    ) -> Result<Bytes, u8> {
         let size = header.block_size().bytes();
         let ranks = wanted.iter().map(|block| (block, header.rank(block).expect("the caller checked the blocks")));
         let (Some((_, first)), Some((_, last))) = (ranks.clone().next(), ranks.clone().last()) else {
@@ -35,7 +41,8 @@ impl Stream {
             self.gather(header, ranks, wanted.len())?
         };
         let mut blocks = wanted.iter().zip(data.chunks(size)).zip(checksums);
-        match blocks.find(|((_, bytes), checksum)| crc32c::crc32c(bytes) != **checksum) {
+        let mut verifier = Verifier::default();
+        match blocks.find(|((_, bytes), checksum)| !verifier.matches(**checksum, bytes)) {
             Some(((block, _), _)) => Err(block),
             None => Ok(data),
         }

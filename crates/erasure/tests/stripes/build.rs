@@ -1,6 +1,7 @@
 //! Building stripes, with and without compression.
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::*;
 
 use crate::testing::{ID, Random, Sample, format, formats};
@@ -16,7 +17,7 @@ fn data_shards_are_the_padded_stream_and_share_its_buffer() {
 #[test]
 fn a_block_that_differs_from_its_checksum_is_not_sealed() {
     for format in formats(32) {
-        let checksums = [crc32c::crc32c(&[5; 32]); 100];
+        let checksums = [ChecksumKind::Crc32c.of(&[5; 32]); 100];
         for rank in [0, 50, 99] {
             let mut data = vec![5; 3200];
             data[rank * 32 + 31] ^= 1;
@@ -30,7 +31,13 @@ fn a_block_that_differs_from_its_checksum_is_not_sealed() {
 fn arguments_that_do_not_fit_are_refused() {
     let build = |blocks: u8, bytes: usize, checksums: usize| {
         let data = Bytes::from(vec![0; bytes]);
-        Stripe::build(format("2+1", Compression::Lz4, 8), ID, (0..blocks).collect(), &data, &vec![0; checksums])
+        Stripe::build(
+            format("2+1", Compression::Lz4, 8),
+            ID,
+            (0..blocks).collect(),
+            &data,
+            &vec![Checksum::default(); checksums],
+        )
     };
     assert_eq!(build(0, 0, 0), Err(BuildError::NoBlocks));
     assert_eq!(build(2, 15, 2), Err(BuildError::WrongLength { blocks: 2, bytes: 15, checksums: 2 }));

@@ -43,7 +43,7 @@ fn each_invalid_field_is_refused() {
         bytes[at..at + new.len()].copy_from_slice(new);
         StripeHeader::decode(&bytes, BlockSize::STANDARD).unwrap_err()
     };
-    assert_eq!(decode(0, &[2]), HeaderError::UnknownVersion { version: 2 });
+    assert_eq!(decode(0, &[3]), HeaderError::UnknownVersion { version: 3 });
     assert_eq!(decode(1, &[3]), HeaderError::UnknownScheme { data: 3, parity: 1 });
     assert_eq!(decode(3, &[3]), HeaderError::UnknownCompression { code: 3 });
     assert_eq!(decode(20, &[0; 32]), HeaderError::NoBlocks);

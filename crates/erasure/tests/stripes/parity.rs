@@ -1,6 +1,7 @@
 //! Shards that pass their CRC32C and are wrong, because all blocks end in their own.
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_erasure::*;
 
 use crate::testing::{ID, format};
@@ -15,9 +16,9 @@ fn block(tag: u8) -> Vec<u8> {
 /// Checks a stripe after the first block of some shards was replaced. Asserts that a rebuilt shard is the original.
 fn check(scheme: &str, replaced: &[(usize, &[u8])]) -> ParityCheck<()> {
     let data: Bytes = (1..=8).flat_map(block).collect();
-    let checksums: Vec<_> = data.chunks(BLOCK).map(crc32c::crc32c).collect();
+    let checksums: Vec<_> = data.chunks(BLOCK).map(|block| ChecksumKind::Crc32c.of(block)).collect();
     let format = format(scheme, Compression::None, BLOCK);
-    let Stripe { header, shards } =
+    let Stripe { header, shards, .. } =
         Stripe::build(format, ID, (0..8).collect(), &data, &checksums).expect("it is intact");
     let mut fragments: Vec<_> =
         shards.iter().map(|shard| Fragment { position: shard.position, offset: 0, data: shard.data.clone() }).collect();
@@ -53,4 +54,29 @@ fn one_parity_shard_cannot_tell_stale_data_from_stale_parity() {
 fn a_shard_that_fails_its_digest_is_left_out() {
     assert_eq!(check("2+1", &[(0, &[9; BLOCK])]), ParityCheck::Passed);
     assert_eq!(check("2+2", &[(3, &[9; BLOCK]), (2, &[0; BLOCK])]), wrong(2));
+}
+
+#[test]
+fn a_new_stripe_of_old_blocks_decodes_around_a_stale_block_or_unwritten_parity() {
+    let data: Bytes = (1..=8).flat_map(block).collect();
+    let old: Vec<_> = data.chunks(BLOCK).map(|block| ChecksumKind::Crc32c.of(block)).collect();
+    let all = (0..8).collect();
+    for compression in Compression::ALL {
+        let format = StripeFormat { checksum: ChecksumKind::Xxh3, ..format("2+1", compression, BLOCK) };
+        let Stripe { header, shards, checksums } = Stripe::build(format, ID, all, &data, &old).expect("it is intact");
+        assert!(checksums.iter().all(|checksum| !checksum.matches(&block(50))));
+        let mut encoded = Vec::new();
+        header.encode(&mut encoded);
+        assert_eq!((encoded[0], StripeHeader::decode(&encoded, format.block_size)), (2, Ok(header.clone())));
+
+        let fragment = |at: usize, data: Bytes| Fragment { position: shards[at].position, offset: 0, data };
+        let good = |at: usize| fragment(at, shards[at].data.clone());
+        let stale = fragment(0, [&block(50), &shards[0].data[BLOCK..]].concat().into());
+        let fragments = [stale, good(1), good(2)];
+        assert_eq!(assemble(&header, all, &checksums, &fragments).map(|read| read.value), Ok(data.clone()));
+        assert_eq!(rebuild_shard(&header, shards[0].position, &fragments).map(|it| it.value), Ok(shards[0].clone()));
+        assert!(
+            assemble(&header, all, &checksums, &[good(1), fragment(2, vec![0; header.shard_len()].into())]).is_err()
+        );
+    }
 }

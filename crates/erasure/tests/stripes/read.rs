@@ -151,7 +151,10 @@ fn answers_and_arguments_that_do_not_fit_are_errors() {
         assert_eq!(read, Err(ReadError::TooFewShards { position: ShardPosition::new(0) }));
     }
     assert_eq!(assemble(header, wanted, &[], &[]), Err(ReadError::WrongChecksumCount { blocks: 1, checksums: 0 }));
-    assert_eq!(assemble(header, (4..5).collect(), &[0], &[]), Err(ReadError::NoSuchBlock { block: 4 }));
+    assert_eq!(
+        assemble(header, (4..5).collect(), &[Default::default()], &[]),
+        Err(ReadError::NoSuchBlock { block: 4 })
+    );
     let position = ShardPosition::new(3);
     assert_eq!(
         rebuild_shard(header, position, &[]),

@@ -1,6 +1,7 @@
 //! Stripes with known content, and holders that answer from them.
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::*;
 
 pub(crate) const ID: StripeId = StripeId { epoch: 7, counter: 0x0102 };
@@ -27,7 +28,9 @@ impl Random {
 /// Every scheme with every compression.
 pub(crate) fn formats(block_size: usize) -> impl Iterator<Item = StripeFormat> {
     let block_size = BlockSize::new(block_size).expect("a valid size");
-    let with = move |scheme| Compression::ALL.map(|compression| StripeFormat { scheme, compression, block_size });
+    let checksum = ChecksumKind::Crc32c;
+    let with =
+        move |scheme| Compression::ALL.map(|compression| StripeFormat { scheme, compression, block_size, checksum });
     Scheme::ALL.into_iter().flat_map(with)
 }
 
@@ -54,9 +57,11 @@ pub(crate) struct Sample {
 
 impl Sample {
     pub(crate) fn of(format: StripeFormat, blocks: BlockBitmap, data: Vec<u8>) -> Self {
-        let checksums: Vec<_> = data.chunks(format.block_size.bytes()).map(crc32c::crc32c).collect();
+        let checksums: Vec<_> =
+            data.chunks(format.block_size.bytes()).map(|block| ChecksumKind::Crc32c.of(block)).collect();
         let data = Bytes::from(data);
-        let Stripe { header, shards } = Stripe::build(format, ID, blocks, &data, &checksums).expect("intact blocks");
+        let Stripe { header, shards, .. } =
+            Stripe::build(format, ID, blocks, &data, &checksums).expect("intact blocks");
         Self { header, shards, data }
     }
 
@@ -80,10 +85,10 @@ impl Sample {
     }
 
     /// Returns the bytes and checksums of the `wanted` blocks.
-    pub(crate) fn expected(&self, wanted: BlockBitmap) -> (Bytes, Vec<u32>) {
+    pub(crate) fn expected(&self, wanted: BlockBitmap) -> (Bytes, Vec<Checksum>) {
         let all = self.header.blocks().iter().zip(self.data.chunks(self.header.block_size().bytes()));
         let blocks: Vec<_> = all.filter(|(block, _)| wanted.contains(*block)).map(|(_, bytes)| bytes).collect();
-        (blocks.concat().into(), blocks.into_iter().map(crc32c::crc32c).collect())
+        (blocks.concat().into(), blocks.into_iter().map(|block| ChecksumKind::Crc32c.of(block)).collect())
     }
 
     pub(crate) fn damage(&mut self, position: ShardPosition, change: impl FnOnce(&mut [u8])) {

@@ -115,7 +115,7 @@ pub struct Request {
 }
 
 /// A device's reply to a successful IO request of this client.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum DeviceReply {
     /// The data read and its checksums, or `None` for a hole.
     Read(Option<(Checksums, Bytes)>),

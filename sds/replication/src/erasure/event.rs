@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pflex_checksum::Checksum;
 use pflex_erasure::{BlockBitmap, ParityCheck, PositionSet, StripeHeader, StripeId};
 use pflex_proto::ids::{ChunkId, LayerId};
 
@@ -98,8 +99,8 @@ pub struct PartialRead<D> {
 pub struct EncodedStripe<D> {
     /// Has the requested id and blocks.
     pub header: Arc<StripeHeader>,
-    /// The CRC32C of each block, in ascending order.
-    pub checksums: Vec<u32>,
+    /// The checksum of each block, in ascending order.
+    pub checksums: Vec<Checksum>,
     /// All shards, in the order of their positions.
     pub shards: Vec<D>,
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pflex_checksum::Checksum;
 use pflex_erasure::{BlockBitmap, Scheme, ShardPosition, StripeHeader, StripeId};
 use pflex_proto::ids::{ChunkId, DeviceId, Member};
 
@@ -47,16 +48,17 @@ pub struct StripeKey {
 }
 
 /// Some blocks of one stripe, and at least one, with their checksums: what a replica has instead of their data.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct CodedBlocks {
     header: Arc<StripeHeader>,
     blocks: BlockBitmap,
-    checksums: Vec<u32>,
+    checksums: Vec<Checksum>,
 }
+pflex_checksum::equal_with_checksums!(CodedBlocks { header, blocks });
 
 impl CodedBlocks {
     /// Returns `None` unless there are blocks, the stripe has them all, and each has a checksum, in ascending order.
-    pub fn new(header: Arc<StripeHeader>, blocks: BlockBitmap, checksums: Vec<u32>) -> Option<Self> {
+    pub fn new(header: Arc<StripeHeader>, blocks: BlockBitmap, checksums: Vec<Checksum>) -> Option<Self> {
         let is_valid =
             !blocks.is_empty() && blocks.without(header.blocks()).is_empty() && checksums.len() == blocks.len();
         is_valid.then_some(Self { header, blocks, checksums })
@@ -72,13 +74,13 @@ impl CodedBlocks {
         self.blocks
     }
 
-    /// The CRC32C of each block, in ascending order.
-    pub fn checksums(&self) -> &[u32] {
+    /// The checksum of each block, in ascending order.
+    pub fn checksums(&self) -> &[Checksum] {
         &self.checksums
     }
 
     /// Returns each block's number with its checksum.
-    pub fn iter(&self) -> impl Iterator<Item = (u8, u32)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u8, Checksum)> {
         self.blocks.iter().zip(self.checksums.iter().copied())
     }
 

@@ -47,7 +47,7 @@ fn header(counter: u64) -> Arc<StripeHeader> {
 }
 
 fn one_block() -> CodedBlocks {
-    CodedBlocks::new(header(1), BlockBitmap::from_iter([0]), vec![7]).unwrap()
+    CodedBlocks::new(header(1), BlockBitmap::from_iter([0]), vec![Default::default()]).unwrap()
 }
 
 fn coded_effects(out: &Out) -> Vec<CodedEffect<u64>> {

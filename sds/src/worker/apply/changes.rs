@@ -195,7 +195,7 @@ impl StoreWriter<'_> {
     ) {
         // A repair covers exactly one block, because the PG's state machine requests one at a time.
         let known = find_stored_block(self.store, &live_layer, chunk, extent);
-        let same = known.is_some_and(|(_, checksum)| *data.checksums == [checksum]);
+        let same = known.is_some_and(|(_, checksum)| checksum.matches(&data.data));
         let holder = known.map_or(chunk, |(holder, _)| holder);
         let run = to_store_run(extent, WriteKind::Data(data)).filter(|run| same && run.is_well_formed());
         let last = self.pgs.get(&pg).map(|replica| replica.last_submitted).unwrap_or_default();

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use pflex_checksum::ChecksumKind;
 use pflex_common::{
     clock::{LogTimeFollower, MonotonicTime},
     grace::Permit,
@@ -41,6 +42,11 @@ impl Env {
             return now;
         }
         Time(u64::try_from(MonotonicTime::now().since_boot().as_nanos()).unwrap_or(u64::MAX))
+    }
+
+    /// Returns the kind of checksum for the blocks that this device stores and sends to other servers.
+    pub(crate) fn checksum_kind(&self) -> ChecksumKind {
+        if self.map.content_checks { ChecksumKind::Xxh3 } else { ChecksumKind::Crc32c }
     }
 
     pub(crate) fn auth_context(&self) -> AuthContext<'_> {

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use pflex_checksum::Checksum;
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, PgId, Version, VolumeId},
@@ -152,7 +153,7 @@ pub(crate) fn find_stored_block(
     live_layer: &LiveLayer,
     stack: ChunkId,
     extent: Extent,
-) -> Option<(ChunkId, u32)> {
+) -> Option<(ChunkId, Checksum)> {
     let block = u16::try_from(extent.offset / BLOCK_SIZE).ok()?;
     match &live_layer.tree {
         None => Some((stack, *store.checksums(stack).ok()??.blocks.get(usize::from(block))?)),

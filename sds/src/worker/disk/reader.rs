@@ -252,7 +252,8 @@ impl DiskReader<'_> {
             }
             ReadPurpose::Merge { request, range, extent, data: new, .. } => {
                 let at = extent.offset - u32::from(range.first()) * BLOCK_SIZE;
-                let merged = data.and_then(|read| store::patch_blocks(&read.data, at as usize, &new.data));
+                let merged = data
+                    .and_then(|read| store::patch_blocks(self.env.checksum_kind(), &read.data, at as usize, &new.data));
                 let offset = u32::from(range.first()) * BLOCK_SIZE;
                 let whole = Extent { offset, length: u32::from(range.count()) * BLOCK_SIZE };
                 Event::Merged { request, merged: merged.map(|(bytes, sums)| (whole, Payload::verified(bytes, sums))) }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use pflex_checksum::ChecksumKind;
 use pflex_erasure::{
     BlockBitmap, BlockSize, Fragment, ParityCheck, PositionSet, SealPolicy, ShardPosition, Stripe, StripeFormat,
     StripeHeader, StripeId, shard_digest,
@@ -23,20 +24,22 @@ const BLOCK: usize = BLOCK_SIZE as usize;
 /// Builds a stripe. Returns `None` if it fails its checks (E16).
 pub(crate) fn encode(
     SealPolicy { scheme, compression }: SealPolicy,
+    checksum: ChecksumKind,
     id: StripeId,
     blocks: BlockBitmap,
     data: &Payload,
 ) -> Option<EncodedStripe<Payload>> {
-    let format = StripeFormat { scheme, compression, block_size: BlockSize::STANDARD };
-    let Stripe { header, shards } = Stripe::build(format, id, blocks, &data.data, &data.checksums)
+    let format = StripeFormat { scheme, compression, block_size: BlockSize::STANDARD, checksum };
+    let Stripe { header, shards, checksums } = Stripe::build(format, id, blocks, &data.data, &data.checksums)
         .inspect_err(|error| tracing::error!(stripe = %id, %error, "discarding a new stripe; memory may be faulty"))
         .ok()?;
     let shards = shards.into_iter().map(|shard| Payload::verified(shard.data, shard.checksums)).collect();
-    Some(EncodedStripe { header: Arc::new(header), checksums: data.checksums.to_vec(), shards })
+    Some(EncodedStripe { header: Arc::new(header), checksums, shards })
 }
 
 /// Puts the blocks of `stripes` into their places in `local`, once they match their checksums (E10).
 pub(crate) fn assemble(
+    kind: ChecksumKind,
     layout: Layout,
     local: Payload,
     stripes: &[(CodedBlocks, Vec<Piece<Payload>>)],
@@ -60,12 +63,12 @@ pub(crate) fn assemble(
             let mut local = local;
             let written = local.data.split_off(local.checksums.len() * BLOCK);
             let old = fill(local, &fetched, from(extent));
-            let merged = old.and_then(|old| store::patch_blocks(&old.data, within(extent), &written));
+            let merged = old.and_then(|old| store::patch_blocks(kind, &old.data, within(extent), &written));
             merged.map(|(data, checksums)| Payload::verified(data, checksums))
         }
         Layout::Coded => {
             let data: Vec<&[u8]> = fetched.iter().map(|(_, data)| &data[..]).collect();
-            let checksums: Vec<u32> = fetched.iter().flat_map(|(coded, _)| coded.checksums()).copied().collect();
+            let checksums: Vec<_> = fetched.iter().flat_map(|(coded, _)| coded.checksums()).copied().collect();
             Some(Payload::verified(data.concat().into(), checksums))
         }
     };

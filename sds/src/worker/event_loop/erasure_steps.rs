@@ -49,7 +49,8 @@ impl Worker {
             CodedEffect::Encode { id, stripe, blocks, data } => self.encode(pg, (id, stripe), blocks, data),
             CodedEffect::Assemble { id, layout, local, stripes } => {
                 env.counters.erasure.degraded_reads.fetch_add(codec::is_degraded(&stripes).into(), Relaxed);
-                pgs.push(pg, coded_event(CodedEvent::Assembled(id, codec::assemble(layout, local, &stripes))));
+                let assembled = codec::assemble(env.checksum_kind(), layout, local, &stripes);
+                pgs.push(pg, coded_event(CodedEvent::Assembled(id, assembled)));
             }
             CodedEffect::RebuildShard { id, header, position, pieces } => {
                 let shard = codec::rebuild_shard(&header, position, &pieces);
@@ -178,8 +179,9 @@ impl Worker {
     /// Compression takes milliseconds, so it runs on another thread.
     fn encode(&mut self, pg: PgId, (id, stripe): (Round, StripeId), blocks: BlockBitmap, data: Payload) {
         let policy = policy_of(&self.env.map, pg.pool);
+        let kind = self.env.checksum_kind();
         let encode = move || {
-            coded_event(CodedEvent::Encoded(id, policy.and_then(|it| codec::encode(it, stripe, blocks, &data))))
+            coded_event(CodedEvent::Encoded(id, policy.and_then(|it| codec::encode(it, kind, stripe, blocks, &data))))
         };
         if policy.is_none_or(|policy| policy.compression == Compression::None) {
             return self.pgs.push(pg, encode());

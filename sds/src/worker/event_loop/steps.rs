@@ -37,6 +37,10 @@ use crate::{
 
 impl Worker {
     pub(crate) fn on_map(&mut self, map: Arc<ClusterMap>) {
+        if map.content_checks {
+            // A store that fails here takes no more changes, and reports that by itself.
+            _ = self.store.allow_xxh3();
+        }
         let before = std::mem::replace(&mut self.env.map, map);
         let (_, requests, mut cx) = self.client_io();
         requests.revoke(&mut cx, &before);

@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::{Relaxed, Release};
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_common::{clock::MonotonicTime, frame_io::Frame, map::ClusterMap};
 use pflex_proto::{
     auth::io_token,
@@ -33,7 +34,6 @@ use crate::{
         AdmissionError, Authorization, ConnectionId, IoIntent, LeaderTime, Sessions, Source, TokenFault,
     },
     replication::{self, ClientFlush, ClientKey, ClientWrite, Event, Extent, Head, RequestId},
-    store,
     worker::{
         context::{commands::Report, env::Env},
         network::{connection_table::Connections, socket::copied_if_small},
@@ -245,20 +245,12 @@ impl ClientIo {
                     )
                         .into());
                 }
-                if !write.checksums.verify(io.offset, &frame.payload) {
-                    return Err((
-                        RefusalCode::BadChecksum,
-                        "checksum mismatch: the data was corrupted in transit".into(),
-                    )
-                        .into());
-                }
                 let data = copied_if_small(&frame.payload);
-                let blocks = match write.checksums {
-                    Checksums::Blocks(blocks) => blocks,
-                    Checksums::Bytes(_) if whole_blocks => Payload::computed(data.clone()).checksums,
-                    Checksums::Bytes(_) => [].into(),
+                let Some(payload) = verified(cx.env.checksum_kind(), io.offset, data, write.checksums) else {
+                    let why = "checksum mismatch: the data was corrupted in transit";
+                    return Err((RefusalCode::BadChecksum, why.into()).into());
                 };
-                replication::WriteKind::Data(Payload::verified(data, blocks))
+                replication::WriteKind::Data(payload)
             }
             WriteKind::Trim if !whole_blocks => {
                 return Err((RefusalCode::BadRange, "a trim must cover whole 4 KiB blocks".into()).into());
@@ -267,7 +259,7 @@ impl ClientIo {
             // Zeros that must not leave a hole are written as data, so that their space stays allocated.
             WriteKind::ZeroNoHole if whole_blocks => {
                 let zeros = Bytes::from(vec![0; io.length as usize]);
-                let sums = store::zero_checksums((io.length / BLOCK_SIZE) as usize);
+                let sums = vec![cx.env.checksum_kind().of_zeros(); (io.length / BLOCK_SIZE) as usize];
                 replication::WriteKind::Data(Payload::verified(zeros, sums))
             }
             // Unaligned ranges share a block with other data, so they take the read-modify-write path (safety rule
@@ -405,6 +397,20 @@ fn request_keys(env: &Env, refused: &AdmissionError) {
     if refused.fault == Some(TokenFault::UnknownKey) {
         // If the queue is full, other requests have already reported the unknown signing key.
         drop(env.reports.try_send(Report::UnknownKey));
+    }
+}
+
+/// Checks the data of a write. If it is whole blocks, they get checksums of `kind`, whatever the client has sent.
+fn verified(kind: ChecksumKind, offset: u32, data: Bytes, checksums: Checksums) -> Option<Payload> {
+    let is_aligned = offset.is_multiple_of(BLOCK_SIZE);
+    match checksums {
+        Checksums::Blocks(mut checksums) => {
+            (is_aligned && kind.convert_blocks(&mut checksums, &data)).then_some(Payload { data, checksums })
+        }
+        Checksums::Bytes(_) => {
+            let payload = if is_aligned { Payload::new(kind, data) } else { Payload::verified(data, []) };
+            checksums.verify(offset, &payload.data).then_some(payload)
+        }
     }
 }
 

@@ -7,11 +7,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_common::{clock::MonotonicTime, display::size::format_size, map::ClusterMap};
 use pflex_proto::{
     codec::Wire as _,
     data::{
         AllocationReply, Checksums, CopyRequest, FlushReply, IoHeader, ReadReply, Refusal, RefusalCode, WriteReply,
+        XXH3_SINCE,
     },
     frame::FrameKind,
     ids::{ChunkId, LayerId, PgId, Revision, Version, VolatilityId, VolumeId},
@@ -30,7 +32,7 @@ use crate::{
     checksummed_payload::Payload,
     io_authorization::{AdmissionError, IoIntent},
     replication::{self, ClientRead, ClientWrite, Event, Extent, Head, Outcome, RequestId, WriteKind},
-    store::{self, BlockRange, views::Reservations},
+    store::{BlockRange, views::Reservations},
     worker::{
         context::env::Env, network::connection_table::Connections, pacing::resync_throttle::ResyncThrottle,
         pg::table::PgTable,
@@ -346,6 +348,10 @@ impl Requests {
                 }
                 let checksums = if data.checksums.is_empty() {
                     Checksums::Bytes(crc32c::crc32c(&data.data))
+                } else if cx.store.superblock().checksum == ChecksumKind::Xxh3
+                    && cx.connections.get(id).is_some_and(|connection| connection.version < XXH3_SINCE)
+                {
+                    Checksums::Blocks(data.checksums).into_crc32c(&data.data)
                 } else {
                     Checksums::Blocks(data.checksums)
                 };
@@ -406,9 +412,8 @@ fn reply_allocation(connections: &mut Connections, pending: &PendingRequest, dat
 
 /// Returns whether `data` is whole blocks of zeros, which need not be sent. The checksums rule out most data cheaply.
 pub(crate) fn is_zeros(data: &Payload) -> bool {
-    let zero = store::zero_crc();
     !data.checksums.is_empty()
-        && data.checksums.iter().all(|checksum| *checksum == zero)
+        && data.checksums.iter().all(|checksum| checksum.may_be_zeros())
         && data.data.iter().all(|byte| *byte == 0)
 }
 

@@ -419,20 +419,13 @@ impl Links {
         let decoded = (frame.header.kind == FrameKind::Replication)
             .then(|| connection.decode(&frame.body, copied_if_small(&frame.payload)));
         let mut message = match decoded {
-            Some(Ok(message))
-                if message.from == member && wire::payloads(&message).into_iter().all(Payload::checksums_match) =>
-            {
-                message
-            }
-            Some(Ok(_)) => {
-                return self.drop_peer(
-                    env,
-                    connections,
-                    pgs,
-                    id,
-                    member,
-                    "replication message with a wrong sender or corrupt data",
-                );
+            Some(Ok(mut message)) => {
+                if message.from == member && wire::verify_data(&mut message, env.checksum_kind()) {
+                    message
+                } else {
+                    let why = "replication message with a wrong sender or corrupt data";
+                    return self.drop_peer(env, connections, pgs, id, member, why);
+                }
             }
             Some(Err(error)) => return self.drop_peer(env, connections, pgs, id, member, &error.to_string()),
             None => {

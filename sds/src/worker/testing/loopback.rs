@@ -1,12 +1,14 @@
 //! Runs the real event loop over loopback sockets, on a metadata database whose reads complete when the test says so.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
 use bytes::{Bytes, BytesMut};
+use pflex_checksum::ChecksumKind;
 use pflex_common::{
     clock::MonotonicTime,
     frame_io::{Frame, FrameQueue, FrameReader},
@@ -65,6 +67,9 @@ pub(crate) struct Fixture {
     pub(crate) meta: Arc<MemoryMeta>,
     pub(crate) counters: Arc<DeviceCounters>,
     pub(crate) has_ring: bool,
+    clients: Cell<u64>,
+    /// The data protocol of the next connections.
+    pub(crate) version: u16,
     commands: mpsc::Sender<Command>,
 }
 
@@ -107,6 +112,7 @@ impl Fixture {
         let with_peer = pb::ClusterMap { cluster_id: vec![1; 16], devices: vec![peer], ..Default::default() };
         let mut map = test_map(1);
         map.devices = ClusterMap::from_full(with_peer).unwrap().devices;
+        map.content_checks = worker.store.superblock().checksum == ChecksumKind::Xxh3;
         worker.env.map = Arc::new(map);
         worker.env.log_time.observe(1, LogTime(10), MonotonicTime::now());
         worker.clients.set_secrets(&worker.env, vec![secret()]);
@@ -128,7 +134,7 @@ impl Fixture {
         worker.run_cores();
         meta.set_manual_reads(true);
         tokio::task::spawn_local(worker.run());
-        Self { own, meta, counters, has_ring, commands }
+        Self { own, meta, counters, has_ring, clients: Cell::new(1), version: PROTOCOL_VERSION, commands }
     }
 
     pub(crate) async fn connect(&self, peer: Peer) -> Socket {
@@ -136,7 +142,7 @@ impl Fixture {
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (theirs, _) = listener.accept().unwrap();
         [&ours, &theirs].iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
-        let (oldest, newest) = (PROTOCOL_VERSION, PROTOCOL_VERSION);
+        let (oldest, newest) = (self.version, self.version);
         let hello = Hello { oldest, newest, cluster: testing::CLUSTER, device: self.own.device, peer };
         let accepted = Accepted { stream: theirs.into(), hello, request_id: 1, leftover: BytesMut::new() };
         self.commands.send(Command::Accepted(accepted)).await.unwrap();
@@ -149,13 +155,14 @@ impl Fixture {
         let token = test_authorization().token().clone();
         let token = Token { cluster: testing::CLUSTER, expires: LogTime(3_600_000), ..token };
         let mut socket = self.connect(Peer::Sdc { sdc: token.sdc, process: token.process }).await;
-        let generation = Generation { boot: 1, counter: 1, process: token.process };
+        let generation =
+            Generation { boot: 1, counter: self.clients.replace(self.clients.get() + 1), process: token.process };
         let (signed, key) = secret().sign(&token);
         let open = OpenSession { volume: token.volume, generation, token: signed, renews: None };
         socket.send(FrameKind::OpenSession, &open).await;
         let opened: SessionOpened = socket.next().await.message().unwrap();
         let key = key.session_key(&opened.nonce, &generation, self.own.device);
-        Client { socket, session: opened.session, key, sequence: 0, read_length: 512 }
+        Client { socket, session: opened.session, key, sequence: 0, read_length: 512, sends_crc: false }
     }
 
     pub(crate) async fn until_held(&self, frames: usize) {
@@ -231,6 +238,7 @@ pub(crate) struct Client {
     sequence: u64,
     /// For the stored chunks. A read of a whole block is not held for its row.
     pub(crate) read_length: u32,
+    pub(crate) sends_crc: bool,
 }
 
 impl Client {
@@ -247,7 +255,11 @@ impl Client {
         let length = if fill.is_some() || index >= STORED { 4096 } else { self.read_length };
         let io = IoHeader { session, session_sequence: id, volume, pg: PG, epoch: EPOCH, chunk, offset: 0, length };
         let data = fill.map_or_else(Bytes::new, |fill| vec![fill; 4096].into());
-        let (kind, write) = (fill.map_or(FrameKind::Read, |_| FrameKind::Write), write_request(io, &data));
+        let kind = fill.map_or(FrameKind::Read, |_| FrameKind::Write);
+        let mut write = write_request(io, &data);
+        if self.sends_crc {
+            write.checksums = write.checksums.into_crc32c(&data);
+        }
         let body = |header: &[u8; 24], out: &mut Vec<u8>| match fill {
             Some(_) => key.append_with_mac(header, &write, out),
             None => key.append_with_mac(header, &ReadRequest { io }, out),

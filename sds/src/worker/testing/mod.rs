@@ -1,6 +1,7 @@
 //! A real data thread on an in-memory device, for tests of code that uses its handle.
 
 mod allocations;
+mod checksum_kinds;
 mod coded_pool;
 mod grants;
 mod large_pg;

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_common::{clock::MonotonicTime, frame_io::Frame};
 use pflex_proto::{
     data::{CopyRequest, ExecutedWrite, IoHeader, RefusalCode},
@@ -58,12 +59,14 @@ pub(in crate::worker) fn on_copy(
     copy: &CopyRequest,
     payload: &Bytes,
 ) {
-    let (head, kind) =
-        match cx.moves.head_of_copy(cx.env, cx.pgs, copy).and_then(|head| Ok((head, verified_content(copy, payload)?)))
-        {
-            Ok(checked) => checked,
-            Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
-        };
+    let (head, kind) = match cx
+        .moves
+        .head_of_copy(cx.env, cx.pgs, copy)
+        .and_then(|head| Ok((head, verified_content(cx.env.checksum_kind(), copy, payload)?)))
+    {
+        Ok(checked) => checked,
+        Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
+    };
     // A volume move's writes use the target tree's id as a pseudo volume id; no real volume has that number.
     let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
     let extent = Extent { offset: copy.offset, length: copy.length };
@@ -132,16 +135,20 @@ impl MoveAdmission for VolumeMoves {
     }
 }
 
-fn verified_content(copy: &CopyRequest, payload: &Bytes) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
+fn verified_content(
+    kind: ChecksumKind,
+    copy: &CopyRequest,
+    payload: &Bytes,
+) -> Result<WriteKind<Payload>, (RefusalCode, &'static str)> {
     if BlockRange::from_bytes(copy.offset, copy.length).is_none() {
         return Err((RefusalCode::BadRange, "a volume move must copy whole blocks of one chunk"));
     }
     if copy.checksums.is_empty() && payload.is_empty() {
         return Ok(WriteKind::Zeroes);
     }
-    let data = (payload.len() == copy.length as usize).then(|| Payload::computed(copied_if_small(payload)));
-    let verified = data.filter(|data| *data.checksums == *copy.checksums);
-    verified
-        .map(WriteKind::Data)
+    let mut data = Payload::verified(copied_if_small(payload), copy.checksums.as_slice());
+    let is_intact = payload.len() == copy.length as usize && kind.convert_blocks(&mut data.checksums, &data.data);
+    is_intact
+        .then_some(WriteKind::Data(data))
         .ok_or((RefusalCode::BadChecksum, "checksum mismatch: the data was corrupted in transit"))
 }

@@ -2,6 +2,7 @@
 //! fetched ones (E11).
 
 use bytes::{Bytes, BytesMut};
+use pflex_checksum::Verifier;
 use pflex_proto::{
     ids::{ChunkId, LayerId, Version},
     layer_tree::{Tree, View},
@@ -110,10 +111,11 @@ impl IncompleteData {
     pub fn complete(self, fetched: &[Bytes]) -> Result<ReadData, ReadError> {
         let Self { stack, range, coded, local: ReadData { data, mut checksums, version } } = self;
         let mut blocks = Vec::new();
+        let mut verifier = Verifier::default();
         for (part, coded) in coded.iter().enumerate() {
             let mut found = fetched.get(part).map_or(&[][..], |bytes| &bytes[..]).chunks_exact(BLOCK);
             for (block, checksum) in coded.iter() {
-                let bytes = found.next().filter(|bytes| crc32c::crc32c(bytes) == checksum);
+                let bytes = found.next().filter(|bytes| verifier.matches(checksum, bytes));
                 let at = usize::from(u16::from(block) - range.first());
                 blocks.push((at, bytes.ok_or(ReadError::Coded { chunk: stack, block: block.into() })?));
                 checksums[at] = checksum;

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::{BlockBitmap, BlockSize, ShardPosition, StripeHeader};
 use pflex_proto::{
     codec::{CodecError, MAX_LIST, Reader, Wire},
@@ -18,15 +19,16 @@ pub(super) const MAX_ENTRY_BYTES: usize = 4 + 1 + StripeHeader::MAX_ENCODED_LEN 
 const _: () = assert!(StripeHeader::MAX_ENCODED_LEN <= u8::MAX as usize, "a header's length is stored in a byte");
 
 /// Blocks of a chunk whose bytes are in one stripe.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, Debug)]
 pub struct CodedBlocks {
     /// The stripe.
     pub header: Arc<StripeHeader>,
     /// At least one of the stripe's blocks.
     pub blocks: BlockBitmap,
-    /// The CRC32C of each of `blocks`, in ascending order.
-    pub checksums: Vec<u32>,
+    /// The checksum of each of `blocks`, in ascending order.
+    pub checksums: Vec<Checksum>,
 }
+pflex_checksum::equal_with_checksums!(CodedBlocks { header, blocks });
 
 /// The blocks that one layer has in one stripe.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,7 +60,7 @@ pub(crate) struct Stripes {
 
 impl CodedBlocks {
     /// Iterates over the blocks with their checksums.
-    pub fn iter(&self) -> impl Iterator<Item = (u8, u32)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u8, Checksum)> {
         self.blocks.iter().zip(self.checksums.iter().copied())
     }
 
@@ -66,7 +68,7 @@ impl CodedBlocks {
         BlockSet(self.blocks.words())
     }
 
-    pub(crate) fn checksum(&self, block: u16) -> Option<u32> {
+    pub(crate) fn checksum(&self, block: u16) -> Option<Checksum> {
         self.checksums.get(self.blocks.rank(block.try_into().ok()?)?).copied()
     }
 
@@ -85,7 +87,7 @@ impl CodedBlocks {
     /// Adds other blocks of the same stripe.
     pub(crate) fn join(&mut self, other: &Self) {
         let mut all: Vec<_> = self.iter().chain(other.iter()).collect();
-        all.sort_unstable();
+        all.sort_unstable_by_key(|(block, _)| *block);
         self.blocks = all.iter().map(|(block, _)| *block).collect();
         self.checksums = all.iter().map(|(_, checksum)| *checksum).collect();
     }
@@ -101,6 +103,11 @@ impl CodedBlocks {
 impl Stripes {
     pub(crate) const fn is_empty(&self) -> bool {
         self.coded.is_empty() && self.shards.is_empty()
+    }
+
+    pub(crate) fn has_xxh3(&self) -> bool {
+        let mut headers = self.coded.iter().map(|run| &run.coded.header).chain(self.shards.iter().map(|it| &it.header));
+        headers.any(|header| header.checksum_kind() == ChecksumKind::Xxh3)
     }
 
     pub(crate) fn encoded_bytes(&self) -> usize {
@@ -140,7 +147,7 @@ impl Wire for Stripes {
         for _ in 0..count(reader)? {
             let (layer, header): (LayerId, _) = (reader.get()?, decode_header(reader)?);
             let blocks = BlockBitmap::from_words([reader.get()?, reader.get()?, reader.get()?, reader.get()?]);
-            let checksums = reader.take(4 * blocks.len())?.as_chunks().0.iter().copied().map(u32::from_le_bytes);
+            let checksums = reader.take(4 * blocks.len())?.as_chunks().0.iter().copied().map(Checksum::from_le_bytes);
             let coded = CodedBlocks { header, blocks, checksums: checksums.collect() };
             if !coded.is_well_formed() {
                 return Err(CodecError::BadTag { what: "coded blocks of layer", value: layer.0.into() });

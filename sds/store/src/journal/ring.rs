@@ -11,11 +11,12 @@
 //! metadata batches u64 (see `rollback_detection`; 0 in earlier releases), payload hash u64, tag 16, zeros.
 //!
 //! The tag is an HMAC of the bytes from the payload crc to the hash, so no content of a volume passes for a header; see
-//! `key`. Releases up to 0.6.0 ignore the hash and the tag, and write zeros.
+//! `key`. Releases up to 0.6.0 ignore the hash and the tag, and write zeros. From superblock 5 on, the payload crc is 0.
 
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use pflex_checksum::ChecksumKind;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::{DeviceUuid, Incarnation},
@@ -135,7 +136,11 @@ pub(crate) fn seal(
 ) {
     let payload_bytes = buffer.len() - HEADER_BYTES;
     let payload = &buffer.as_slice()[HEADER_BYTES..];
-    let payload_crc = crc32c::crc32c(payload);
+    let payload_crc = match superblock.checksum {
+        ChecksumKind::Crc32c => crc32c::crc32c(payload),
+        // Only the releases that refuse such a device need the CRC.
+        ChecksumKind::Xxh3 => 0,
+    };
     let payload_hash = signer.hash(payload);
     buffer.pad();
     let header = Header {

@@ -6,6 +6,7 @@
 
 use std::{borrow::Cow, ops::Bound};
 
+use pflex_checksum::Checksum;
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, ChunkIndex, LayerId, PgId, VtreeId},
@@ -24,9 +25,9 @@ use crate::{
     types::{BlockRange, ChunkState, Fix, Lane, LayerRun, OrderedWrite, Run, Ticket},
 };
 
-/// Digest of one live snapshot layer of a chunk. Replicas with equal content have equal digests, however far each has
-/// got with merging layers. It does not tell coded blocks from local ones; [`Store::stripes_in_use`] does (E5).
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// The blocks of one live snapshot layer of a chunk, however far its layers are merged. It does not tell coded blocks
+/// from local ones; [`Store::stripes_in_use`] does (E5).
+#[derive(Clone, Debug)]
 pub struct LayerSums {
     /// The live snapshot layer that the digest describes. A layer that the snapshot tree does not know yet keeps its
     /// own number.
@@ -35,8 +36,8 @@ pub struct LayerSums {
     pub written: [u64; BLOCK_WORDS],
     /// Bitmap of the blocks that this snapshot layer marks as zeroed, hiding the data of lower layers.
     pub zeroed: [u64; BLOCK_WORDS],
-    /// CRC32C of each block that has data in this snapshot layer of the chunk.
-    pub sums: Vec<u32>,
+    /// The checksum of each block that has data in this snapshot layer of the chunk.
+    pub sums: Vec<Checksum>,
 }
 
 /// Returns the id of the chunk stack that contains `chunk`: the same id with layer 0.
@@ -306,7 +307,12 @@ impl Store {
     ///
     /// # Errors
     /// If the chunk's row cannot be read.
-    pub fn source_layer(&self, view: &View, stack: ChunkId, block: u16) -> Result<Option<(LayerId, u32)>, RowError> {
+    pub fn source_layer(
+        &self,
+        view: &View,
+        stack: ChunkId,
+        block: u16,
+    ) -> Result<Option<(LayerId, Checksum)>, RowError> {
         Ok(self.row(stack)?.and_then(|entry| entry.with_pending().source_layer(view, stack.index, block)))
     }
 
@@ -411,7 +417,7 @@ impl Stable {
         base.into_iter().chain(self.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number)).collect()
     }
 
-    fn source_layer(&self, view: &View, index: ChunkIndex, block: u16) -> Option<(LayerId, u32)> {
+    fn source_layer(&self, view: &View, index: ChunkIndex, block: u16) -> Option<(LayerId, Checksum)> {
         let sees = |layer| block < view.blocks(layer, index);
         for layer in self.layers.iter().flat_map(|layers| layers.all.iter().rev()).filter(|layer| sees(layer.number)) {
             if layer.has_entry(block) {

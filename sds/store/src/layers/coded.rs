@@ -3,6 +3,7 @@
 //! Coded blocks are kept beside the layers' mappings, so whatever allocates, frees or moves slots never sees them. A
 //! layer above 0 that has only coded blocks is in the list of layers, without mappings. Layer 0 is never in it.
 
+use pflex_checksum::Checksum;
 use pflex_proto::{
     ids::{ChunkIndex, LayerId},
     layer_tree::{Merge, View},
@@ -47,7 +48,7 @@ impl Stable {
     }
 
     /// Returns the checksum of a block, if the layer has it in a stripe.
-    pub(crate) fn coded_checksum(&self, layer: LayerId, block: u16) -> Option<u32> {
+    pub(crate) fn coded_checksum(&self, layer: LayerId, block: u16) -> Option<Checksum> {
         self.stripes_in(layer).find_map(|coded| coded.checksum(block))
     }
 
@@ -71,7 +72,12 @@ impl Stable {
     }
 
     /// Adds a layer's coded blocks to its local ones, which are `written` and have the checksums `sums`.
-    pub(super) fn with_coded(&self, layer: LayerId, mut written: BlockSet, sums: Vec<u32>) -> (BlockSet, Vec<u32>) {
+    pub(super) fn with_coded(
+        &self,
+        layer: LayerId,
+        mut written: BlockSet,
+        sums: Vec<Checksum>,
+    ) -> (BlockSet, Vec<Checksum>) {
         let coded = self.coded_in(layer);
         if coded.is_empty() {
             return (written, sums);

@@ -8,6 +8,7 @@
 use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
+use pflex_checksum::first_damaged;
 use pflex_proto::ids::{ChunkId, LayerId};
 
 use super::{
@@ -22,6 +23,7 @@ use crate::{
     chunk::{BlockSource, block_of},
     chunk_table::{ChunkFilter, just_before, paging::MAX_READ_AHEAD},
     device::{DeviceError, Done, Op},
+    erasure::shard_stack::is_shard_stack,
     journal::record::{Kind, Move, Record, UpperChanges},
     types::{BlockRange, ChunkState, Lane, LayerRun, Run},
     write_pipeline::Event,
@@ -222,12 +224,14 @@ impl Store {
                 BlockSource::Disk { .. } | BlockSource::Hole => data.extend_from_slice(&block_of(&read, index)),
             }
         }
-        let (all, mut record, mut at) = (Run::data(blocks, data.into()), Record::new(Kind::Blocks, entry.pg, stack), 0);
+        let all =
+            Run { blocks, data: Some(data.into()), checksums: sources.iter().map(BlockSource::checksum).collect() };
+        let mut record = Record::new(Kind::Blocks, entry.pg, stack);
+        let mut at = 0;
         let is_hole = |source: &BlockSource| matches!(source, BlockSource::Hole);
         for alike in sources.chunk_by(|one, next| is_hole(one) == is_hole(next)) {
-            let run = all.part(at..at + alike.len()).filter(|_| !is_hole(&alike[0]));
-            if run.as_ref().is_some_and(|run| alike.iter().map(BlockSource::checksum).ne(run.checksums.iter().copied()))
-            {
+            let mut run = all.part(at..at + alike.len()).filter(|_| !is_hole(&alike[0]));
+            if run.as_mut().is_some_and(|run| !self.renew_checksums(stack, run)) {
                 return;
             }
             record.runs.extend(run);
@@ -258,8 +262,8 @@ impl Store {
         let block = u16::from(mapping.block);
         let found = entry.visible().layers.as_ref().and_then(|layers| layers.find(layer)?.find(block));
         let Ok(data) = data else { return };
-        let run = Run::data(mapping.range(), data);
-        if found.map(BlockMapping::slot) != Some(mapping.slot()) || run.checksums != [mapping.checksum] {
+        let mut run = Run { blocks: mapping.range(), data: Some(data), checksums: vec![mapping.checksum] };
+        if found.map(BlockMapping::slot) != Some(mapping.slot()) || !self.renew_checksums(stack, &mut run) {
             return;
         }
         let mut record = Record::new(Kind::Blocks, entry.pg, stack);
@@ -271,6 +275,15 @@ impl Store {
             ..UpperChanges::default()
         }));
         self.submit_move(record, vec![slot]);
+    }
+
+    /// Returns whether the blocks are undamaged, and gives them the device's kind of checksum. A shard keeps its own,
+    /// which make up its digest.
+    fn renew_checksums(&self, stack: ChunkId, Run { data, checksums, .. }: &mut Run) -> bool {
+        data.as_ref().is_some_and(|data| match is_shard_stack(stack) {
+            true => first_damaged(checksums, data).is_none(),
+            false => self.superblock.checksum.convert_blocks(checksums, data),
+        })
     }
 
     fn submit_move(&mut self, record: Record, slots: Vec<BlockSlot>) {

@@ -24,6 +24,7 @@ pub(super) mod slot_allocator;
 
 use std::collections::BTreeMap;
 
+use pflex_checksum::Checksum;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     ids::LayerId,
@@ -55,10 +56,10 @@ impl BlockSlot {
 }
 
 /// Maps a block of a snapshot layer to its slot on the device and its checksum.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct BlockMapping {
     pub(super) unit: UnitId,
-    pub(super) checksum: u32,
+    pub(super) checksum: Checksum,
     pub(super) block: u8,
     pub(super) at: u8,
 }

@@ -281,7 +281,7 @@ mod tests {
 
         fn write(&mut self, layer: LayerId, blocks: BlockRange, is_trim: bool) {
             let data = crate::block_bitmap::zeros(blocks.bytes());
-            let checksums = vec![0; blocks.count().into()];
+            let checksums = crate::zero_checksums(blocks.count().into());
             let run = if is_trim { Run::zeros(blocks) } else { Run { blocks, data: Some(data), checksums } };
             if layer == LayerId(0) {
                 return self.apply(vec![run], None);

@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::BytesMut;
+use pflex_checksum::Verifier;
 use pflex_proto::{
     data::BLOCK_WORDS,
     ids::{ChunkId, LayerId, Version},
@@ -223,12 +224,13 @@ struct ReadJob {
 impl ReadJob {
     /// Verifies and assembles the extents read from disk, each given with the index of its first block in the range.
     fn finish(self, mut buffers: Vec<(usize, BytesMut)>) -> Result<ReadData, ReadError> {
+        let mut verifier = Verifier::default();
         for (first, buffer) in &buffers {
             for (index, block) in (*first..).zip(buffer.chunks_exact(BLOCK)) {
-                let (found, expected) = (crc32c::crc32c(block), self.sources[index].checksum());
-                if found != expected {
+                let expected = self.sources[index].checksum();
+                if !verifier.matches(expected, block) {
                     let block = self.range.first() + index as u16;
-                    return Err(ReadError::Corrupt { chunk: self.stack, block, expected, found });
+                    return Err(ReadError::Corrupt { chunk: self.stack, block, expected });
                 }
             }
         }

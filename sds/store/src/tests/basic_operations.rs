@@ -174,8 +174,8 @@ fn versions_ids_and_states_are_checked() {
     store.set_version(pg(0), chunk(0), Some(version(2))).unwrap();
     let sums = store.checksums(chunk(0)).unwrap().unwrap();
     assert_eq!(sums.version, Some(version(2)));
-    assert_eq!(sums.blocks[0], run(0, 1, 4).checksums[0]);
-    assert_eq!(sums.blocks[1..2], zero_checksums(1));
+    assert!(sums.blocks[0].matches(&run(0, 1, 4).data.unwrap()));
+    assert!(sums.blocks[1].matches(&[0; 4096]));
     settle(&mut store);
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 4)).unwrap().data), [4, 0, 5, 0]);
 }
@@ -318,10 +318,10 @@ fn tombstones_are_purged_only_on_request() {
 fn sub_block_writes_are_merged() {
     let range = BlockRange::covering(4000, 200).unwrap();
     assert_eq!((range.first(), range.count()), (0, 2));
-    let (bytes, checksums) = patch_blocks(&[1; 8192], 4000, &[2; 200]).unwrap();
+    let (bytes, checksums) = patch_blocks(ChecksumKind::Xxh3, &[1; 8192], 4000, &[2; 200]).unwrap();
     assert_eq!((bytes[3999], bytes[4000], bytes[4199], bytes[4200]), (1, 2, 2, 1));
-    assert_eq!(checksums, [crc32c::crc32c(&bytes[..4096]), crc32c::crc32c(&bytes[4096..])]);
-    assert_eq!(patch_blocks(&[1; 4096], 4000, &[2; 200]), None);
+    assert_eq!((checksums.len(), first_damaged(&checksums, &bytes)), (2, None));
+    assert!(patch_blocks(ChecksumKind::Xxh3, &[1; 4096], 4000, &[2; 200]).is_none());
     assert_eq!(BlockRange::covering(1 << 20, 1), None);
     assert_eq!(BlockRange::from_bytes(512, 4096), None);
 }

@@ -36,6 +36,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use pflex_checksum::{Checksum, ChecksumKind, first_damaged};
 use pflex_proto::{
     ids::*,
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},

@@ -378,7 +378,11 @@ impl World {
             }
             self.drain();
             let sums = |world: &Self| -> Vec<_> {
-                world.stacks.keys().map(|stack| world.store.sums(*stack, &world.tree).unwrap()).collect()
+                world
+                    .stacks
+                    .keys()
+                    .map(|stack| format!("{:?}", world.store.sums(*stack, &world.tree).unwrap()))
+                    .collect()
             };
             let before = sums(&self);
             self.store.merge_some(|_| Some(&self.tree), |_, _| false, None, 100).unwrap();

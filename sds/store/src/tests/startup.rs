@@ -77,7 +77,7 @@ fn a_newer_format_is_refused() {
     block[12..16].copy_from_slice(&crc.to_le_bytes());
     device::run(device.as_ref(), Op::WriteDurable { offset: 0, data: AlignedBuffer::padded(&block) }).unwrap();
     let error = open(&device, &meta).map(drop).unwrap_err();
-    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 4 }), "{error}");
+    assert!(matches!(error, OpenError::NewerFormat { found: 99, known: 5 }), "{error}");
 }
 
 /// Creates a test device that has registered and holds one block, and its metadata database.
@@ -264,4 +264,26 @@ fn files_behind_the_mdm_record_are_refused_untouched() {
         "the incarnation exceeds every registered one"
     );
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 1)).unwrap().data), [5]);
+}
+
+#[test]
+fn new_checksums_raise_the_format_of_any_layout_and_old_blocks_stay_readable() {
+    for (device, meta) in [formatted(4), formatted_self_contained(4)] {
+        let (mut store, _) = open(&device, &meta).unwrap();
+        store.apply(write(pg(0), chunk(0), 1, run(0, 1, 5))).unwrap();
+        settle(&mut store);
+        let before = *store.superblock();
+        store.allow_xxh3().unwrap();
+        assert_eq!(superblock_bytes(&device)[8], 5);
+        let Run { blocks, data, .. } = run(1, 1, 6);
+        let checksums = ChecksumKind::Xxh3.of_blocks(data.as_ref().unwrap());
+        store.apply(write(pg(0), chunk(0), 2, Run { blocks, data, checksums })).unwrap();
+        settle(&mut store);
+        drop(store);
+        let (mut store, OpenReport { superblock, .. }) = open(&device, &meta).unwrap();
+        let Superblock { sequence, incarnation, .. } = superblock;
+        assert_eq!(superblock, Superblock { sequence, incarnation, checksum: ChecksumKind::Xxh3, ..before });
+        checkpoint(&mut store);
+        assert_eq!(tags(&read_now(&mut store, chunk(0), range(0, 2)).unwrap().data), [5, 6]);
+    }
 }

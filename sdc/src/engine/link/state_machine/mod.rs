@@ -23,7 +23,8 @@ use pflex_proto::codec::Wire;
 use pflex_proto::data::{
     AllocationReply, AllocationRequest, BULK_DATA_SINCE, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest,
     ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession, Pause, ReadReply, ReadRequest, Refusal,
-    RefusalCode, SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, ZEROS_SINCE, ZerosReply, ZerosRequest,
+    RefusalCode, SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, XXH3_SINCE, ZEROS_SINCE, ZerosReply,
+    ZerosRequest,
 };
 use pflex_proto::frame::{
     FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
@@ -75,6 +76,7 @@ pub(super) struct LinkState {
     /// Whether the data protocol version negotiated with the device supports ranged queries.
     supports_candidates: bool,
     supports_bulk_data: bool,
+    supports_xxh3: bool,
     generations: Arc<Generations>,
     request_timeout: Duration,
     next_request_id: u64,
@@ -102,6 +104,7 @@ impl LinkState {
             supports_changes: version >= CHANGES_SINCE,
             supports_candidates: version >= CANDIDATES_SINCE,
             supports_bulk_data: version >= BULK_DATA_SINCE,
+            supports_xxh3: version >= XXH3_SINCE,
             generations,
             request_timeout,
             next_request_id: 1,
@@ -301,7 +304,11 @@ impl LinkState {
                         write.kind
                     },
                     fua: write.fua,
-                    checksums: write.checksums.clone(),
+                    checksums: if self.supports_xxh3 {
+                        write.checksums.clone()
+                    } else {
+                        write.checksums.clone().into_crc32c(&write.data)
+                    },
                 };
                 let kinds = (FrameKind::Write, FrameKind::WriteWithToken);
                 encode_with_mac(&mut self.scratch, kinds, from, write.data.len() as u32, key, message, operation_token);

@@ -71,7 +71,7 @@ fn open_session(link: &mut LinkState, auth: Arc<VolumeAuth>) {
     let mut reply = submit(link, request(auth, Operation::Fence, 1));
     let opened = SessionOpened { session: SessionId::default(), nonce: [0; 16], log_time: LogTime::default() };
     link.session_opened(request_id, &opened, Instant::now());
-    assert_eq!(reply.try_recv().unwrap(), Ok(DeviceReply::Done));
+    assert!(matches!(reply.try_recv().unwrap(), Ok(DeviceReply::Done)));
 }
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn requests_time_out_only_when_the_device_stops_answering() {
         link.tick(Instant::now()).unwrap();
         answer_oldest(&mut link);
         link.tick(Instant::now()).unwrap();
-        assert_eq!(reply.try_recv().unwrap(), Ok(DeviceReply::Read(None)));
+        assert!(matches!(reply.try_recv().unwrap(), Ok(DeviceReply::Read(None))));
     }
     tokio::time::advance(TIMEOUT).await;
     link.tick(Instant::now()).unwrap();

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use pflex_checksum::Checksum;
 use pflex_common::frame_io::{Frame, FrameQueue, FrameReader};
 use pflex_proto::auth::io_token::{self, SessionKey};
 use pflex_proto::data::{
@@ -196,6 +197,11 @@ fn io(
         let expected = if matches!(write.kind, WriteKind::Data | WriteKind::BulkData) { io.length as usize } else { 0 };
         assert_eq!(frame.payload.len(), expected);
         assert!(expected == 0 || write.checksums.verify(io.offset, &frame.payload));
+        if let Checksums::Blocks(sums) = &write.checksums {
+            let is_old = shared.lock().unwrap().protocol_version < pflex_proto::data::XXH3_SINCE;
+            let is_crc = |(sum, block): (&Checksum, &[u8])| sum.to_le_bytes() == crc32c::crc32c(block).to_le_bytes();
+            assert!(sums.iter().zip(frame.payload.chunks(4096)).all(|block| is_crc(block) == is_old));
+        }
     }
 
     let mut locked = shared.lock().unwrap();

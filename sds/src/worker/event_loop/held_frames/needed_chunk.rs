@@ -89,7 +89,15 @@ mod tests {
         }
         let flush = frame(FrameKind::Flush, &FlushRequest { io, volatility: VolatilityId(1) });
         assert_eq!(needed_chunk(CLIENT, &flush, |_| true), None);
-        let copy = CopyRequest { pg, epoch, chunk, offset: 0, length: 4096, checksums: vec![1], executed: None };
+        let copy = CopyRequest {
+            pg,
+            epoch,
+            chunk,
+            offset: 0,
+            length: 4096,
+            checksums: vec![Default::default()],
+            executed: None,
+        };
         assert_eq!(needed_chunk(RemoteEnd::MoveSource, &frame(FrameKind::Copy, &copy), |_| false), Some(STACK));
     }
 }

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     data::BlockSums,
@@ -23,7 +24,8 @@ use crate::{
     checksummed_payload::Payload,
     replication::{
         Body, ChunkEntry, ChunkRange, ClientKey, Extent, LeaseGrant, LeaseRequest, ListCursor, Message, OperationEntry,
-        OperationSnapshot, OrderedWrite, ReservationId, Round, Space, Time, VerifiedChunk, WriteKind, limits,
+        OperationSnapshot, OrderedWrite, ReservationId, Round, RunContent, Space, Time, VerifiedChunk, WriteKind,
+        limits,
     },
 };
 
@@ -448,16 +450,19 @@ impl Decoder<'_> {
     }
 }
 
-/// Returns the block data in a replication message, which travels as the frame's payload.
-pub(crate) fn payloads(message: &Message<Payload>) -> Vec<&Payload> {
-    match &message.body {
-        Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. } => vec![payload],
-        Body::Blocks { data: Some(payload), .. } => vec![payload],
+/// Returns whether the data of a message matches its checksums, which become those of `kind`. A shard keeps its own.
+pub(crate) fn verify_data(message: &mut Message<Payload>, kind: ChecksumKind) -> bool {
+    match &mut message.body {
+        Body::Write { write: OrderedWrite { kind: WriteKind::Data(payload), .. }, .. }
+        | Body::Blocks { data: Some(payload), .. } => payload.verify_as(kind),
         Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => {
-            delta.runs.iter().filter_map(|run| run.content.data()).collect()
+            delta.runs.iter_mut().all(|run| match &mut run.content {
+                RunContent::Data(payload) => payload.verify_as(kind),
+                RunContent::Zeros | RunContent::Absent | RunContent::Coded(_) => true,
+            })
         }
-        Body::Shard(message) => coded_fields::payload(message).into_iter().collect(),
-        _ => Vec::new(),
+        Body::Shard(message) => coded_fields::payload(message).is_none_or(Payload::checksums_match),
+        _ => true,
     }
 }
 

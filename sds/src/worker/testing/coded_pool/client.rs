@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
     auth::io_token::Token,
@@ -52,7 +53,8 @@ impl Pool {
     }
 
     pub(super) async fn write_data(&mut self, index: u64, extent: Extent, data: Vec<u8>) -> Result<(), RefusalCode> {
-        self.request(VOLUME, index, extent, Some(WriteKind::Data(Payload::computed(data.clone().into())))).await?;
+        let kind = if self.mdm.map().content_checks { ChecksumKind::Xxh3 } else { ChecksumKind::Crc32c };
+        self.request(VOLUME, index, extent, Some(WriteKind::Data(Payload::new(kind, data.clone().into())))).await?;
         self.expected(VOLUME, index, extent).copy_from_slice(&data);
         Ok(())
     }

@@ -28,6 +28,8 @@ pub(super) struct Mdm {
     pub(super) is_coded: bool,
     /// Replicas may leave the in-sync set by themselves.
     pub(super) expects_damage: bool,
+    /// Otherwise the cluster may still have servers that know only CRC32C.
+    content_checks: bool,
     pub(super) capacities: BTreeMap<u32, u64>,
     compression: pb::Compression,
     rebuild: RebuildPolicy,
@@ -54,6 +56,7 @@ impl Mdm {
             scheme,
             is_coded,
             expects_damage,
+            content_checks: true,
             capacities,
             compression,
             rebuild,
@@ -186,6 +189,11 @@ impl Mdm {
         (self.compression, self.map) = (compression, None);
     }
 
+    pub(super) fn set_content_checks(&mut self, are_on: bool) {
+        self.content_checks = are_on;
+        self.map = None;
+    }
+
     pub(super) fn pause_rebuilds(&mut self, paused: bool) {
         (self.rebuild.paused, self.map) = (paused, None);
     }
@@ -262,6 +270,7 @@ impl Mdm {
             cluster_id: CLUSTER.as_bytes().to_vec(),
             revision: self.revision,
             cluster_generation: 1,
+            content_checks: self.content_checks,
             pools: vec![pool],
             sds: self.devices.keys().map(|id| pb::Sds { id: *id, alive: true, ..Default::default() }).collect(),
             devices: self.devices.iter().map(device).collect(),

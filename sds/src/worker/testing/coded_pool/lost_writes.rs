@@ -2,9 +2,15 @@
 
 use std::time::Duration;
 
+use pflex_checksum::ChecksumKind;
 use pflex_erasure::{Scheme, StripeId};
 
-use super::{Pool, client::chunk, run};
+use super::{
+    Pool,
+    client::{blocks, chunk},
+    cluster_map::Mdm,
+    format, run,
+};
 use crate::{
     device::{AlignedBuffer, Device as _, Op},
     replication::Extent,
@@ -19,11 +25,16 @@ fn block(tag: u32) -> Vec<u8> {
 
 impl Pool {
     /// Returns a pool with one chunk, in a stripe whose position n is on device n + 1.
-    async fn with_equal_crcs(scheme: &str) -> Self {
+    async fn with_equal_crcs(scheme: &str, kind: ChecksumKind) -> Self {
         let holders = Vec::from_iter(1..=scheme.parse::<Scheme>().unwrap().total_shards() as u32);
-        let mut pool = Self::new(scheme, &vec![128; holders.len()], &[&holders], Duration::ZERO).await;
+        let mut mdm = Mdm::new(scheme.parse().unwrap());
+        mdm.set_content_checks(kind == ChecksumKind::Xxh3);
+        let disks = holders.iter().map(|n| (*n, format(*n, 128, true))).collect();
+        let mut pool = Self::with_mdm(mdm, disks, &[&holders], Duration::ZERO).await;
         pool.write_data(0, Extent::CHUNK, (1..=256).flat_map(block).collect()).await.unwrap();
         pool.settle().await;
+        assert!(pool.workers().all(|worker| worker.store.superblock().checksum == kind));
+        pool.mdm.set_content_checks(true);
         pool
     }
 
@@ -54,7 +65,7 @@ impl Pool {
 fn a_scrub_rebuilds_a_shard_that_the_others_show_to_be_wrong() {
     for (scheme, n, before) in [("2+1", 3, vec![0; BLOCK]), ("2+2", 3, vec![0; BLOCK]), ("2+2", 2, block(999))] {
         run(async {
-            let mut pool = Pool::with_equal_crcs(scheme).await;
+            let mut pool = Pool::with_equal_crcs(scheme, ChecksumKind::Crc32c).await;
             pool.drop_shard_write(n, &before);
             assert_eq!(pool.findings(1).await, (1, 0), "{scheme}, device {n}");
             assert_eq!(pool.findings(2).await, (1, 0), "{scheme}, device {n}");
@@ -67,7 +78,7 @@ fn a_scrub_rebuilds_a_shard_that_the_others_show_to_be_wrong() {
 #[test]
 fn a_scrub_reports_and_keeps_a_stripe_of_which_any_shard_may_be_wrong() {
     run(async {
-        let mut pool = Pool::with_equal_crcs("2+1").await;
+        let mut pool = Pool::with_equal_crcs("2+1", ChecksumKind::Crc32c).await;
         let stripe = pool.stripe();
         pool.drop_shard_write(2, &block(999));
         assert_eq!(pool.findings(1).await, (0, 1));
@@ -77,4 +88,49 @@ fn a_scrub_reports_and_keeps_a_stripe_of_which_any_shard_may_be_wrong() {
         pool.cut_power(2);
         pool.verify().await;
     });
+}
+
+#[test]
+fn new_checksums_show_which_shard_is_stale() {
+    for (n, before) in [(2, block(999)), (3, vec![0; BLOCK])] {
+        run(async {
+            let mut pool = Pool::with_equal_crcs("2+1", ChecksumKind::Xxh3).await;
+            pool.drop_shard_write(n, &before);
+            pool.verify().await;
+            assert_eq!(pool.findings(1).await, (1, 0), "device {n}");
+            pool.cut_power(1);
+            pool.verify().await;
+        });
+    }
+}
+
+#[test]
+fn old_blocks_get_new_checksums_when_they_are_sealed_again() {
+    run(async {
+        let mut pool = Pool::with_equal_crcs("2+1", ChecksumKind::Crc32c).await;
+        let old = pool.stripe();
+        pool.write(0, blocks(128, 128)).await.unwrap();
+        pool.settle().await;
+        assert_ne!(pool.stripe(), old);
+        pool.drop_shard_write(1, &block(999));
+        pool.verify().await;
+    });
+}
+
+#[test]
+fn a_replica_that_dropped_or_misplaced_a_write_is_repaired() {
+    // Block 0 keeps what the disk had before, or block 1 gets the content of block 0.
+    for (n, at, content) in [(1, 0, 999), (2, 0, 999), (1, 1, 1), (2, 1, 1)] {
+        run(async {
+            let disks = (1..=2).map(|n| (n, format(n, 128, true))).collect();
+            let mut pool = Pool::with_mdm(Mdm::replicated(), disks, &[&[1, 2]], Duration::ZERO).await;
+            pool.write_data(0, Extent::CHUNK, (1..=256).flat_map(block).collect()).await.unwrap();
+            let first = pool.disks[&n].0.find_pages(|page| page == block(1))[0];
+            pool.put_on_disk(n, first + at * BLOCK as u64, &block(content));
+            pool.scrub(1).await;
+            assert_eq!(pool.count(|it| &it.repaired_blocks), 1, "device {n}, block {at}");
+            pool.cut_power(3 - n);
+            pool.verify().await;
+        });
+    }
 }

@@ -223,7 +223,8 @@ impl Pool {
                 let Some(to) = to.filter(|to| to.env.own == message.to) else { continue };
                 let mut body = Vec::new();
                 let payload = wire::encode(&message, &mut wire::LastTrees::default(), &mut body);
-                let message = wire::decode(&body, payload, &mut wire::LastTrees::default()).unwrap();
+                let mut message = wire::decode(&body, payload, &mut wire::LastTrees::default()).unwrap();
+                assert!(wire::verify_data(&mut message, to.env.checksum_kind()));
                 to.pgs.get_or_create(to.links.connected(), message.pg);
                 to.pgs.push(message.pg, Event::Message(message));
                 to.run_cores();

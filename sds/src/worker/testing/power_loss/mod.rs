@@ -468,7 +468,8 @@ impl Pair {
                 tags.push(own.1.chunks_exact(BLOCK).map(tag).collect::<Vec<_>>());
             }
             if let Some(Volumes { tree, .. }) = &self.volumes {
-                let [own, theirs] = [0, 1].map(|at| self.replicas[at].worker.store.sums(id, tree).unwrap());
+                let [own, theirs] =
+                    [0, 1].map(|at| format!("{:?}", self.replicas[at].worker.store.sums(id, tree).unwrap()));
                 assert_eq!(own, theirs, "L11: the live layers of chunk {index} match, however far each replica merged");
             }
             let writes = self.history.get_mut(&id).expect("a chunk of the test");

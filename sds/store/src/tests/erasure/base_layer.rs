@@ -43,7 +43,8 @@ fn queries_without_a_view_take_no_coded_block_for_a_hole() {
     assert!(matches!(read_now(&mut store, chunk(0), range(1, 2)), Err(ReadError::Coded { block: 1, .. })));
     assert_eq!(tags(&read_now(&mut store, chunk(0), range(2, 3)).unwrap().data), [7, 7, 0]);
     assert_eq!(store.written(chunk(0), range(1, 9)), [0b1110, 0, 0, 0]);
-    assert_eq!(store.checksums(chunk(0)).unwrap().unwrap().blocks[..4], run(0, 4, 7).checksums);
+    let sums = store.checksums(chunk(0)).unwrap().unwrap().blocks;
+    assert_eq!(first_damaged(&sums[..4], &run(0, 4, 7).data.unwrap()), None);
     let read = holders.finish(store.read_located(None, chunk(0), range(1, 2)), range(1, 2));
     assert_eq!(read.try_recv().unwrap().unwrap(), [(7, Some(0)), (7, None)]);
 }

@@ -71,7 +71,7 @@ fn a_read_is_complete_only_with_the_right_bytes_of_every_coded_block() {
     }
     let read = complete(&blocks(&[7, 7])).unwrap();
     assert_eq!((tags(&read.data), read.version), (vec![7, 7, 8, 0], Some(version(3))));
-    assert_eq!(read.checksums, Run::data(range(5, 4), read.data.clone()).checksums);
+    assert_eq!((read.checksums.len(), first_damaged(&read.checksums, &read.data)), (4, None));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn malformed_stale_and_misdirected_changes_are_refused() {
     let (_, mut store, holders) = sealed();
     let good = holders.blocks(0, |block| block < 2);
     for bad in [
-        CodedBlocks { checksums: vec![1], ..good.clone() },
+        CodedBlocks { checksums: vec![Checksum::default()], ..good.clone() },
         CodedBlocks { blocks: [0, 8].into_iter().collect(), ..good.clone() },
         CodedBlocks { blocks: BlockBitmap::EMPTY, checksums: Vec::new(), ..good.clone() },
     ] {

@@ -28,8 +28,11 @@ fn sample_header() -> Arc<StripeHeader> {
 fn coded_record() -> Record {
     let mut record = Record::new(Kind::Write, pg(2), chunk(3));
     record.version = version(5);
-    let coded =
-        CodedBlocks { header: sample_header(), blocks: [2].into_iter().collect(), checksums: vec![0xaabb_ccdd] };
+    let coded = CodedBlocks {
+        header: sample_header(),
+        blocks: [2].into_iter().collect(),
+        checksums: vec![Checksum::from_le_bytes(0xaabb_ccdd_u32.to_le_bytes())],
+    };
     record.put_coded(vec![CodedRun { layer: LayerId(1), coded }]).unwrap();
     record
 }
@@ -57,7 +60,11 @@ fn a_row_with_coded_blocks_keeps_its_format() {
 #[test]
 fn a_shard_stack_keeps_its_format() {
     let mut record = Record::new(Kind::Write, shard_pg(pg(2)), shard_stack_of(chunk(3)));
-    record.put(LayerRun { layer: LayerId(1), run: Run { checksums: vec![14], ..run(0, 1, 1) }, is_zero_marker: true });
+    record.put(LayerRun {
+        layer: LayerId(1),
+        run: Run { checksums: vec![Checksum::from_le_bytes([14, 0, 0, 0])], ..run(0, 1, 1) },
+        is_zero_marker: true,
+    });
     let upper = record.upper.as_mut().unwrap();
     upper.slots.push(BlockSlot { unit: UnitId(8), at: 9 });
     let shard = ShardLayer { layer: LayerId(1), header: sample_header(), chunk: ChunkIndex(3), position: POSITION };
@@ -109,5 +116,28 @@ fn only_the_first_coded_block_or_shard_raises_the_format() {
         let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
         assert!(matches!(change(&mut store), Err(ApplyError::NotSelfContained { .. })));
         assert!(!store.superblock().layered && store.stats().chunks == 0);
+    }
+}
+
+#[test]
+fn a_stripe_with_new_checksums_raises_the_format_before_the_map_does() {
+    let format = pflex_erasure::StripeFormat {
+        scheme: "2+1".parse().unwrap(),
+        compression: pflex_erasure::Compression::None,
+        block_size: BlockSize::STANDARD,
+        checksum: ChecksumKind::Xxh3,
+    };
+    let Run { data, checksums, .. } = run(0, 2, 7);
+    let mut stripe =
+        pflex_erasure::Stripe::build(format, stripe_id(1), (0..2).collect(), &data.unwrap(), &checksums).unwrap();
+    let header = Arc::new(stripe.header);
+    let (device, mut holder) = new_store(4);
+    holder.put_shard(pg(0), chunk(0), Arc::clone(&header), stripe.shards.remove(0), 0).unwrap();
+    let (other, mut replica) = new_store(4);
+    let coded = CodedBlocks { blocks: header.blocks(), header, checksums: stripe.checksums };
+    replica.apply_coded(seal(chunk(0), 1, coded)).unwrap();
+    for device in [device, other] {
+        assert_eq!(crate::device::read_blocking(device.as_ref(), 0, 4096).unwrap()[8], 5);
+        assert!(after_power_loss(&device).superblock().coded);
     }
 }

@@ -58,7 +58,7 @@ impl Holders {
     fn blocks(&self, counter: u64, is_wanted: impl Fn(u8) -> bool) -> CodedBlocks {
         let all = &self.0[counter as usize];
         let blocks: BlockBitmap = all.keys().copied().filter(|block| is_wanted(*block)).collect();
-        let checksums = blocks.iter().map(|block| crc32c::crc32c(&block_data(all[&block]))).collect();
+        let checksums = blocks.iter().map(|block| ChecksumKind::Crc32c.of(&block_data(all[&block]))).collect();
         CodedBlocks { header: header(counter, all.keys().copied().collect(), 0), blocks, checksums }
     }
 

@@ -111,6 +111,7 @@ fn compaction_moves_shards_and_local_blocks_and_leaves_coded_ones() {
     }
     flush(&mut store);
     assert_eq!(store.stats().units_available, 0);
+    store.allow_xxh3().unwrap();
     let mut after = None;
     for _ in 0..10 {
         after = store.compact_some(after, 8);
@@ -122,6 +123,8 @@ fn compaction_moves_shards_and_local_blocks_and_leaves_coded_ones() {
     assert_no_leak(&store);
     for counter in (0..28).step_by(4) {
         assert_eq!(read(&mut store, chunk(counter % 3), counter, None).unwrap(), [counter as u32 + 1; 32]);
+        let (_, digest) = block_on(store.verify_shard(chunk(counter % 3), stripe_id(counter))).unwrap();
+        assert_eq!(digest, shard_digest(&run(0, 32, counter as u32 + 1).checksums), "an old shard keeps its digest");
     }
     let head = tree.add_layer(LayerId(0)).unwrap();
     assert_eq!(holders.read(&mut store, &tree.view(head), chunk(0), range(0, 2)), [(7, None), (7, Some(0))]);

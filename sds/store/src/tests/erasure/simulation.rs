@@ -337,7 +337,10 @@ impl World {
         let written = self.store.written_through(&view, stack, BlockRange::WHOLE);
         assert_eq!(written, data_blocks(&seen).words());
         let source = self.store.source_layer(&view, stack, first).unwrap();
-        assert_eq!(source.map(|(_, checksum)| checksum), checksums(&seen[usize::from(first)..][..1]).pop());
+        assert_eq!(
+            source.map(|(_, checksum)| checksum.to_le_bytes()),
+            checksums(&seen[usize::from(first)..][..1]).pop()
+        );
         let (mut sums, mut in_use) = (Vec::new(), Vec::new());
         for layer in self.tree.live.iter().map(|node| node.layer) {
             let own = image.seen(&self.tree.layer_view(layer), stack.index);
@@ -349,7 +352,12 @@ impl World {
         }
         let found = self.store.sums(stack, &self.tree).unwrap().into_iter().filter(|it| !it.sums.is_empty());
         sums.retain(|(.., checksums)| !checksums.is_empty());
-        assert_eq!(found.map(|it| (it.layer, it.written, it.sums)).collect::<Vec<_>>(), sums);
+        assert_eq!(
+            found
+                .map(|it| (it.layer, it.written, it.sums.iter().map(|sum| sum.to_le_bytes()).collect::<Vec<_>>()))
+                .collect::<Vec<_>>(),
+            sums
+        );
         assert_eq!(self.store.stripes_in_use(stack, &self.tree).unwrap(), in_use);
     }
 
@@ -441,8 +449,8 @@ fn data_blocks(blocks: &[Located]) -> BlockBitmap {
     (0..=u8::MAX).zip(blocks).filter(|(_, (tag, _))| *tag != 0).map(|(block, _)| block).collect()
 }
 
-fn checksums(blocks: &[Located]) -> Vec<u32> {
-    blocks.iter().filter(|(tag, _)| *tag != 0).map(|(tag, _)| crc32c::crc32c(&block_data(*tag))).collect()
+fn checksums(blocks: &[Located]) -> Vec<[u8; 4]> {
+    blocks.iter().filter(|(tag, _)| *tag != 0).map(|(tag, _)| crc32c::crc32c(&block_data(*tag)).to_le_bytes()).collect()
 }
 
 fn simulate(seed: u64) {

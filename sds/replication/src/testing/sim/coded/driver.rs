@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use pflex_checksum::ChecksumKind;
 use pflex_erasure::{
     BlockSize, Compression, Fragment, PositionSet, ReadError, Stripe, StripeFormat, StripeHeader, StripeId, assemble,
     check_parity, rebuild_shard,
@@ -73,11 +74,15 @@ impl World {
                 self.sample_coded(device, pg, effect)
             }
             CodedEffect::Encode { id, stripe, blocks, data } => {
-                let format =
-                    StripeFormat { scheme: self.pool().scheme, compression: Compression::None, block_size: BLOCK_SIZE };
-                let checksums = checksums(&data);
-                let Stripe { mut header, shards } = Stripe::build(format, stripe, blocks, &to_bytes(&data), &checksums)
-                    .map_err(|error| format!("E16: pg {pg} on {device}: {error}"))?;
+                let format = StripeFormat {
+                    scheme: self.pool().scheme,
+                    compression: Compression::None,
+                    block_size: BLOCK_SIZE,
+                    checksum: ChecksumKind::Crc32c,
+                };
+                let Stripe { mut header, shards, checksums } =
+                    Stripe::build(format, stripe, blocks, &to_bytes(&data), &checksums(&data))
+                        .map_err(|error| format!("E16: pg {pg} on {device}: {error}"))?;
                 let mut shards: Vec<Data> = shards.iter().map(|shard| to_values(&shard.data)).collect();
                 if std::mem::take(&mut self.pool_mut().spoils_parity) {
                     shards.last_mut().expect("there is parity")[0] ^= 1;

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::{ShardPosition, StripeHeader, WorkingSpace, shard_digest};
 use pflex_proto::ids::{ChunkId, ChunkIndex};
 
@@ -64,8 +65,8 @@ pub(super) fn page_end(stacks: &BTreeSet<ChunkId>, limit: usize, range: ChunkRan
     stacks.iter().nth(limit - 1).map_or(range.to, |last| ListCursor::After(*last))
 }
 
-pub(super) fn checksums(data: &[u64]) -> Vec<u32> {
-    data.iter().map(|value| crc32c::crc32c(&value.to_le_bytes())).collect()
+pub(super) fn checksums(data: &[u64]) -> Vec<Checksum> {
+    data.iter().map(|value| ChecksumKind::Crc32c.of(&value.to_le_bytes())).collect()
 }
 
 pub(super) fn digest(shard: &[u64]) -> u32 {

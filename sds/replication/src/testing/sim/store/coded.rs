@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::{BlockBitmap, StripeHeader};
 use pflex_proto::ids::ChunkId;
 use pflex_proto::layer_tree::Tree;
@@ -21,9 +22,13 @@ pub(super) const fn is_coded(value: u64) -> bool {
     value & CODED != 0
 }
 
-/// Returns the CRC32C of a block, local or coded.
-pub(super) fn checksum(value: u64) -> u32 {
-    if is_coded(value) { value as u32 } else { crc32c::crc32c(&value.to_le_bytes()) }
+/// Returns the checksum of a block, local or coded.
+pub(super) fn checksum(value: u64) -> Checksum {
+    if is_coded(value) {
+        Checksum::from_le_bytes((value as u32).to_le_bytes())
+    } else {
+        ChecksumKind::Crc32c.of(&value.to_le_bytes())
+    }
 }
 
 /// Returns the cell of `block` if it is one of `coded`, and records the stripe's header.
@@ -33,7 +38,7 @@ pub(super) fn cell(headers: &mut BTreeMap<u64, Arc<StripeHeader>>, coded: &Coded
     let tag = (CODED >> 32) | ((id.epoch & 0x7ff) << 20) | (id.counter & 0xf_ffff);
     let known = headers.entry(tag).or_insert_with(|| Arc::clone(coded.header()));
     assert_eq!(known, coded.header(), "a run has too few epochs and stripes for two tags to be equal");
-    Some((tag << 32) | u64::from(checksum))
+    Some((tag << 32) | u64::from(u32::from_le_bytes(checksum.to_le_bytes())))
 }
 
 impl Image {
@@ -44,7 +49,7 @@ impl Image {
 
     /// Returns the coded ones of a chunk's blocks, by ascending stripe id.
     pub(super) fn coded(&self, blocks: impl IntoIterator<Item = Option<u64>>) -> Vec<CodedBlocks> {
-        let mut stripes: BTreeMap<u64, (BlockBitmap, Vec<u32>)> = BTreeMap::new();
+        let mut stripes: BTreeMap<u64, (BlockBitmap, Vec<Checksum>)> = BTreeMap::new();
         for (block, value) in (0..).zip(blocks) {
             if let Some(cell) = value.filter(|value| is_coded(*value)) {
                 let (blocks, checksums) = stripes.entry(cell >> 32).or_default();

@@ -1,5 +1,6 @@
 //! The messages of coded pools.
 
+use pflex_checksum::{Checksum, ChecksumKind};
 use pflex_erasure::{BlockBitmap, BlockSize, Compression, ShardPosition, Stripe, StripeFormat, StripeId};
 
 use super::*;
@@ -16,12 +17,24 @@ const ID: StripeId = StripeId { epoch: 3, counter: 1 << 40 };
 /// Returns a stripe of blocks 7, 9 and 200.
 fn stripe() -> Stripe {
     let (scheme, blocks) = ("2+1".parse().unwrap(), data(3, 6));
-    let format = StripeFormat { scheme, compression: Compression::None, block_size: BlockSize::STANDARD };
+    let format = StripeFormat {
+        scheme,
+        compression: Compression::None,
+        block_size: BlockSize::STANDARD,
+        checksum: ChecksumKind::Crc32c,
+    };
     Stripe::build(format, ID, BlockBitmap::from_iter([7, 9, 200]), &blocks.data, &blocks.checksums).unwrap()
 }
 
 fn coded() -> Arc<CodedBlocks> {
-    Arc::new(CodedBlocks::new(Arc::new(stripe().header), BlockBitmap::from_iter([7, 9]), vec![11, 12]).unwrap())
+    Arc::new(
+        CodedBlocks::new(
+            Arc::new(stripe().header),
+            BlockBitmap::from_iter([7, 9]),
+            [11, 12].map(|sum| Checksum::from_le_bytes([sum, 0, 0, 0])).into(),
+        )
+        .unwrap(),
+    )
 }
 
 fn write(extent: Extent) -> Body<Payload> {
@@ -47,7 +60,7 @@ fn request(request: ShardRequest<Payload>) -> Body<Payload> {
 
 /// Returns a request to store the last shard at `position`.
 fn put(position: u8) -> Body<Payload> {
-    let Stripe { header, mut shards } = stripe();
+    let Stripe { header, mut shards, .. } = stripe();
     let (header, data) = (Arc::new(header), Payload::computed(shards.swap_remove(2).data));
     let (chunk, position) = (ChunkId::default(), ShardPosition::new(position));
     request(ShardRequest::Put { chunk, header, position, data, may_use_reserve: true })
@@ -85,7 +98,12 @@ pub(super) fn bodies() -> Vec<Body<Payload>> {
 
 #[test]
 fn the_data_of_shards_is_checked_like_any_other() {
-    let with_data = bodies().into_iter().map(message).filter(|message| !payloads(message).is_empty());
+    let fails_when_damaged = |message: &Message<Payload>| {
+        let mut body = Vec::new();
+        let data: Vec<u8> = encode(message, &mut LastTrees::default(), &mut body).iter().map(|byte| byte ^ 1).collect();
+        !verify_data(&mut decode(&body, data.into(), &mut LastTrees::default()).unwrap(), ChecksumKind::Xxh3)
+    };
+    let with_data = bodies().into_iter().map(message).filter(fails_when_damaged);
     assert_eq!(with_data.count(), 2, "a stored shard and a fetched one");
 }
 
