@@ -37,6 +37,8 @@ case $name in
   telemetry) ;& # cost of exporting traces, metrics and logs, for 4 KiB requests
   console) # console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
     make setup build ;;
+  resync) # the resync of a server that has missed a minute of small writes; PFLEX=BINARY measures another build
+    make setup ${BUILD:+build} ;;
   load) # overload, and background jobs beside applications; ARGS=soak for ten verified minutes
     make setup ${BUILD:+build}
     command=(scripts/labs/bench-load.py) ;;

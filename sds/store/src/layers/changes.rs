@@ -281,7 +281,7 @@ impl Store {
             // Replicas that merged at other times may have extra zero markers, so count only those that hide data. For
             // a layer that the tree does not know yet this cannot be decided, so count all.
             let mut zeroed = layer.zeroed;
-            if tree.resolve(layer.number) != LayerResolution::Newer {
+            if !zeroed.is_empty() && tree.resolve(layer.number) != LayerResolution::Newer {
                 zeroed.intersect(&all.written_below(&tree.view(live), layer.number, stack.index));
             }
             let sums = layer.mappings().iter().map(|held| held.checksum).collect();
@@ -440,7 +440,9 @@ impl Stable {
         let mut below = self.base_data();
         below.intersect(&seen(LayerId(0)));
         let layers = self.layers.iter().flat_map(|layers| &layers.all);
-        for lower in layers.take_while(|lower| lower.number < layer) {
+        for lower in
+            layers.take_while(|lower| lower.number < layer).filter(|lower| view.blocks(lower.number, index) > 0)
+        {
             let (mut written, mut zeroed) = (lower.written(), lower.zeroed);
             written.add(&self.coded_in(lower.number));
             written.intersect(&seen(lower.number));
