@@ -82,6 +82,7 @@ fn is_device_conflict(error: &DeviceError) -> bool {
         // A missing disk may appear late, so it must not get the conflict exit status, after which systemd does not
         // restart the daemon.
         DeviceError::Missing
+        | DeviceError::AttachedVolume
         | DeviceError::Replaced
         | DeviceError::File { .. }
         | DeviceError::Damaged { .. }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use pflex_common::net::Endpoint;
-use pflex_sds::daemon::MIN_SIZE_BYTES;
+use pflex_sds::{daemon::MIN_SIZE_BYTES, device::attached_volume};
 use toml::Value;
 
 use super::{Role, Settings, config_check::unreachable_name};
@@ -89,6 +89,9 @@ pub(crate) fn check_device_path(path: &Path) -> Result<PathBuf, Failure> {
     let absolute = std::path::absolute(path).map_err(failed)?;
     let is_node = absolute.starts_with("/dev") && !absolute.starts_with("/dev/shm");
     fs::metadata(absolute.parent().filter(|_| !is_node).unwrap_or(&absolute)).map_err(failed)?;
+    if attached_volume::is_at(&absolute) {
+        return Err(Failure::new(Exit::Conflict, format!("{} is an attached volume, not a disk", path.display())));
+    }
     Ok(absolute)
 }
 

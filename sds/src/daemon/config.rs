@@ -96,6 +96,10 @@ pub struct DeviceFile {
     /// Allows backing storage whose space is not guaranteed: a thin volume or a copy-on-write file system.
     #[serde(default)]
     pub allow_thin: bool,
+    /// Uses whatever is at `path`, even an attached volume, as for a cluster on the volumes of another. Serialised only
+    /// if set, because release 0.6 rejects the key.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_volume: bool,
     /// `false` formats the device with its metadata in the data directory, so that release 0.4.0 can open it.
     /// Serialised only if set, because that release rejects the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,6 +128,11 @@ impl DeviceFile {
         self.known.is_some()
             || self.path.is_symlink()
             || crate::device::raw_disk_claim::is_among_device_nodes(&self.path)
+    }
+
+    /// Whether the path leads to an attached volume, which must be neither read nor written.
+    pub fn leads_to_volume(&self) -> bool {
+        !self.allow_volume && crate::device::attached_volume::is_at(&self.path)
     }
 
     /// Whether both are the same entry of the configuration, whatever their disks are called now.
@@ -300,6 +309,7 @@ mod tests {
             sparse: false,
             format_if_blank: false,
             allow_thin: false,
+            allow_volume: false,
             self_contained: None,
             discard: None,
             grow_to: None,

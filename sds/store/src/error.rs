@@ -29,6 +29,9 @@ pub enum OpenError {
     /// The path names a disk or is a symbolic link, and the disk is absent. It may still appear.
     #[error("the disk is missing; attach it, or correct `path` in its `[[device]]` entry")]
     Missing,
+    /// The path leads to an attached volume. The disk may still appear under that name.
+    #[error("it is an attached volume, not a disk; attach the disk, or correct `path` in its `[[device]]` entry")]
+    AttachedVolume,
     /// The device is in use by another process or by the kernel.
     #[error(
         "{path} is in use by another process, a mounted file system or a volume manager; `lsblk` and `fuser` show which"

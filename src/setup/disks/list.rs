@@ -81,6 +81,7 @@ pub(in crate::setup) fn warn_of_absent(installation: &Installation) {
     for entry in KnownDisks::in_data_dir(&file.data_dir).locate(&file.device) {
         let why = match entry.path.exists() {
             false if entry.may_not_be_created() => "is missing; it is opened when it appears".to_owned(),
+            true if entry.leads_to_volume() => "is an attached volume, not a disk".to_owned(),
             true if entry.known.is_some() => match DiskContent::read(&entry.path) {
                 Ok(DiskContent::Device(_)) => continue,
                 Ok(DiskContent::Blank | DiskContent::Other) => "does not hold the device that it had".to_owned(),

@@ -8,7 +8,10 @@ use std::{
 
 use pflex_sds::{
     daemon::{DiskContent, MIN_SIZE_BYTES},
-    device::physical_disk::{attribute, sysfs_dir},
+    device::{
+        attached_volume,
+        physical_disk::{attribute, sysfs_dir},
+    },
     store::{OpenError, Superblock},
 };
 use rustix::{
@@ -24,8 +27,8 @@ use crate::{
 const BY_ID: &str = "/dev/disk/by-id";
 /// Paths in these directories keep their meaning across reboots and formatting.
 const STABLE_DIRS: [&str; 3] = [BY_ID, "/dev/disk/by-path", "/dev/mapper"];
-/// Memory, optical and floppy drives, and attached volumes, which hang when they are read during an outage.
-const NO_DISKS: [&str; 6] = ["ram", "zram", "sr", "fd", "nbd", "ublkb"];
+/// Memory, optical and floppy drives.
+const NO_DISKS: [&str; 4] = ["ram", "zram", "sr", "fd"];
 
 /// A block device, by its directory in sysfs.
 pub(super) struct BlockDevice(pub(super) PathBuf);
@@ -38,7 +41,7 @@ impl BlockDevice {
     /// The host's whole disks.
     pub(super) fn all() -> Vec<Self> {
         let is_listed = |disk: &Self| {
-            let is_volume = attribute(&disk.0, "loop/backing_file").starts_with("/pflex-");
+            let is_volume = attached_volume::is_beneath(&disk.0);
             let is_hidden = attribute(&disk.0, "hidden") == "1" || disk.size() == 0;
             !is_volume && !is_hidden && !NO_DISKS.iter().any(|kind| disk.name().starts_with(kind))
         };

@@ -8,7 +8,7 @@ use std::{
 };
 
 use pflex_common::net::TlsContext;
-use pflex_sds::{daemon::DiskContent, store::Superblock};
+use pflex_sds::{daemon::DiskContent, device::attached_volume, store::Superblock};
 use rustix::fs::OFlags;
 
 use super::{WipeArgs, all_servers};
@@ -35,6 +35,9 @@ pub(in crate::setup) fn wipe(args: WipeArgs, options: &Options, top: TopTarget, 
     let refusal = |why: &str| Failure::new(Exit::Conflict, format!("{name} is not wiped: {why}"));
     if disk.exists() && !is_disk(&disk) {
         return Err(refusal("it is no raw disk").remedy("delete a device file once its device is removed"));
+    }
+    if attached_volume::is_at(&disk) {
+        return Err(refusal("it is an attached volume, not a disk"));
     }
     // The claim keeps a server from opening the disk between the checks and the writes.
     let claim = OpenOptions::new().write(true).custom_flags(OFlags::EXCL.bits().cast_signed()).open(&disk);

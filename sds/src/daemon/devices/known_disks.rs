@@ -18,7 +18,11 @@ use pflex_common::durable_file::{self, DurableError};
 use pflex_proto::ids::{DeviceUuid, SdsId};
 use serde::{Deserialize, Serialize};
 
-use crate::{daemon::DeviceFile, device::raw_disk_claim, store::Superblock};
+use crate::{
+    daemon::DeviceFile,
+    device::{attached_volume, raw_disk_claim},
+    store::Superblock,
+};
 
 const FORMAT: u32 = 1;
 /// Ends the path of an entry whose disk is gone, if another entry's disk has taken its name.
@@ -27,8 +31,6 @@ const ABSENT: &str = ".absent";
 const SPIN_UP: Duration = Duration::from_secs(60);
 /// A disk that takes longer to show its first block is left out of a search.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// The names of attached volumes, whose reads may wait for this very server.
-const VOLUMES: [&str; 2] = ["nbd", "ublk"];
 
 /// The raw disk of a `[[device]]` entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -78,7 +80,7 @@ impl KnownDisks {
         };
         let record = serde_json::from_slice::<Record>(&content).ok().filter(|record| record.format == FORMAT);
         let uuid = record.as_ref().and_then(|record| record.uuid.parse().ok()).map(DeviceUuid);
-        let found = record.and_then(|record| find(&path, &record));
+        let found = record.and_then(|record| find(&DeviceFile { path: path.clone(), ..entry.clone() }, &record));
         let known = Some(KnownDisk { configured_path: path.clone(), uuid });
         let is_found = found.is_some();
         (DeviceFile { path: found.unwrap_or(path), known, ..entry.clone() }, is_found)
@@ -145,17 +147,16 @@ fn directories(configured_path: &Path) -> impl Iterator<Item = &Path> {
 
 /// Finds a disk at its configured path, or else beside that. If several have its superblock, one is a copy, and the
 /// operator must choose.
-fn find(configured_path: &Path, record: &Record) -> Option<PathBuf> {
-    matching(vec![configured_path.to_owned()], record).pop().or_else(|| {
-        directories(configured_path).find_map(|directory| {
-            let is_volume =
-                |it: &fs::DirEntry| VOLUMES.iter().any(|name| it.file_name().to_string_lossy().starts_with(name));
-            let paths = fs::read_dir(directory).ok()?.flatten().filter(|it| !is_volume(it)).map(|it| it.path());
+fn find(configured: &DeviceFile, record: &Record) -> Option<PathBuf> {
+    let at_path = Vec::from_iter((!configured.leads_to_volume()).then(|| configured.path.clone()));
+    matching(at_path, record).pop().or_else(|| {
+        directories(&configured.path).find_map(|directory| {
+            let paths = fs::read_dir(directory).ok()?.flatten().map(|it| it.path());
             let mut disks: Vec<_> =
                 paths.filter_map(|path| Some((raw_disk_claim::disk_number(&path)?, path))).collect();
             disks.sort();
             disks.dedup_by_key(|(number, _)| *number);
-            disks.retain(|(number, _)| !raw_disk_claim::has_holders(*number));
+            disks.retain(|(number, path)| !raw_disk_claim::has_holders(*number) && !attached_volume::is_at(path));
             let mut found = matching(disks.into_iter().map(|(_, path)| path).collect(), record);
             found.pop().filter(|_| found.is_empty())
         })

@@ -114,12 +114,12 @@ impl RefusedDevice {
             true => raw_disk_claim::is_unclaimed(path),
             false => File::open(path).is_ok_and(|file| file.try_lock().is_ok()),
         };
-        (self.missing && path.exists()) || (self.busy && is_released())
+        (self.missing && path.exists() && !self.file.leads_to_volume()) || (self.busy && is_released())
     }
 }
 
 const fn is_missing(error: &SdsError) -> bool {
-    matches!(error, SdsError::Device { source: OpenError::Missing, .. })
+    matches!(error, SdsError::Device { source: OpenError::Missing | OpenError::AttachedVolume, .. })
 }
 
 /// The MDM's record of a device. Device files that are behind this record are stale (safety rule S26).
@@ -294,6 +294,9 @@ pub(super) fn open_one(
 ) -> Result<(Store, OpenReport), SdsError> {
     let OpenContext { cluster, sds, .. } = *context;
     let refused = |source| SdsError::Device { path: device.path.clone(), source };
+    if device.leads_to_volume() {
+        return Err(refused(OpenError::AttachedVolume));
+    }
     let files = FileConfig { sparse: device.sparse, ..FileConfig::default_layout(&device.path) };
     let is_block = device.path.exists() && files.journal_path.is_none();
     // A missing file is created. A raw block device is formatted only if its configuration entry allows that and it is

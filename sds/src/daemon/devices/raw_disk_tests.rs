@@ -40,6 +40,25 @@ impl Disk {
         Some(Self { entry, meta: MemoryMeta::new(), dir })
     }
 
+    /// Creates another loop device over `backing`.
+    fn over(backing: &Path) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let path = stdout("losetup --find --show", backing).trim().into();
+        let entry = DeviceFile { path, format_if_blank: true, ..device(dir.path()) };
+        Self { entry, meta: MemoryMeta::new(), dir }
+    }
+
+    /// Creates a device like those of the driver `fuse`: its backing file is in the root of a detached mount.
+    fn attached_volume() -> Self {
+        let mount = tempfile::tempdir().unwrap();
+        stdout("mount -t tmpfs none", mount.path());
+        let backing = mount.path().join(format!("pflex-{}", uuid::Uuid::new_v4()));
+        File::create(&backing).unwrap().set_len(DISK_BYTES).unwrap();
+        let volume = Self::over(&backing);
+        stdout("umount --lazy", mount.path());
+        volume
+    }
+
     fn open(&self) -> Result<(Store, OpenReport), SdsError> {
         open(&self.entry, &self.meta)
     }
@@ -159,6 +178,39 @@ fn entries_follow_their_disks_and_format_no_other() {
     blank.write(0, &[0; 4096]);
     known.forget(&entries[0].path).unwrap();
     locate(&[&blank, &two]).1.unwrap();
+}
+
+#[test]
+fn an_attached_volume_is_neither_formatted_nor_taken_for_the_disk_whose_image_it_holds() {
+    let Some(disk) = Disk::new(DISK_BYTES, 512) else { return };
+    let volume = Disk::attached_volume();
+    let stacked = Disk::over(&volume.entry.path);
+    let is_refused = |entry: &DeviceFile| {
+        let refusal = open(entry, &disk.meta).err().map(|error| RefusedDevice::new(entry.clone(), &error));
+        refusal.is_some_and(|refusal| refusal.missing && !refusal.has_become_available())
+    };
+    assert!(is_refused(&volume.entry) && is_refused(&stacked.entry));
+    assert!(is_blank(&volume.entry.path).unwrap());
+
+    let dir = disk.dir.path();
+    let known = KnownDisks::in_data_dir(dir);
+    let entries = [DeviceFile { path: dir.join("sda"), ..disk.entry.clone() }];
+    name_disks(dir, &[&disk]);
+    let superblock = disk.open().unwrap().1.superblock;
+    known.remember(&entries[0], superblock.uuid, superblock.sds).unwrap();
+    let copy = format!("dd bs=1M conv=sparse,fsync if={} of={}", disk.entry.path.display(), volume.entry.path.display());
+    stdout(&copy, Path::new("status=none"));
+    for image in [&volume, &stacked] {
+        // The disk is pulled, and the volume is found beside its name, or gets that name.
+        name_disks(dir, &[image, image]);
+        assert!(is_refused(&known.locate(&entries)[0]));
+        std::fs::remove_file(&entries[0].path).unwrap();
+        assert_eq!(known.locate(&entries)[0].path, entries[0].path);
+        name_disks(dir, &[image, &disk]);
+        assert_eq!(known.locate(&entries)[0].path, dir.join("sdb"));
+    }
+    let allowed = DeviceFile { allow_volume: true, ..volume.entry.clone() };
+    assert_eq!(open(&allowed, &disk.meta).unwrap().1.superblock.uuid, superblock.uuid);
 }
 
 #[test]

@@ -97,7 +97,7 @@ impl HotAdd<'_> {
             {
                 let attempts = self.reopenings.0.entry(entry.configured_path().to_owned()).or_default();
                 let is_due = attempts.is_due(MonotonicTime::now()) || at_once;
-                let found = if is_due { attempts.probe(&entry.path).await } else { None };
+                let found = if is_due && !entry.leads_to_volume() { attempts.probe(&entry.path).await } else { None };
                 if found.is_some() && failed.is_none_or(|(_, uuid)| found == Some(uuid)) {
                     attempts.record(MonotonicTime::now());
                     due.push((failed.map(|(device, _)| device), entry));

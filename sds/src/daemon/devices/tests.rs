@@ -18,6 +18,7 @@ pub(super) fn device(dir: &Path) -> DeviceFile {
         sparse: false,
         format_if_blank: false,
         allow_thin: false,
+        allow_volume: false,
         self_contained: None,
         discard: None,
         grow_to: None,

@@ -10,6 +10,7 @@
 //! failed.
 
 mod aligned_buffer;
+pub mod attached_volume;
 mod batched_writes;
 pub mod detect_thin_provisioning;
 mod direct_io;

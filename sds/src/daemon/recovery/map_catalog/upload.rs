@@ -90,6 +90,7 @@ fn newest(config: &SdsConfig, copies: &Copies) -> Option<ClusterMap> {
     };
     let file = super::path(&config.data_dir);
     let closed = config.devices.iter().filter(|device| copies.open.is_none() && device.path.exists());
+    let closed = closed.filter(|device| !device.leads_to_volume());
     let closed = closed.filter_map(|device| readable(&device.path.display(), device_copy::read(&device.path)));
     let open = copies.open.iter().flatten();
     let open = open.filter_map(|catalog| readable(&"an open device", device_copy::decode_if_any(catalog.read())));
