@@ -61,6 +61,7 @@ mod space_allocator;
 mod startup;
 mod superblock;
 mod superblock_changes;
+mod takeover;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]

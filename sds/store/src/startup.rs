@@ -224,7 +224,7 @@ impl Store {
         meta: Arc<dyn MetaStore>,
         config: StoreConfig,
     ) -> Result<(Self, OpenReport), OpenError> {
-        Self::open(Arc::new(open_device(files)?), meta, config)
+        Self::open(Arc::new(super::takeover::open(files, &config)?), meta, config)
     }
 
     /// Checks that [`Self::open_files`] would accept a device that has been opened before. Writes nothing.
@@ -462,7 +462,7 @@ pub fn read_catalog(files: &FileConfig) -> Result<Option<Vec<u8>>, OpenError> {
     has_database.then(|| Ok(DeviceDb::open(device, &superblock, None)?.read_catalog())).transpose()
 }
 
-fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
+pub(super) fn open_device(files: &FileConfig) -> Result<FileDevice, OpenError> {
     FileDevice::open(files).map_err(|source| {
         // Name the file that is missing. A device without its journal file is the likelier accident.
         let missing = files.journal_path.as_ref().filter(|path| files.path.exists() && !path.exists());

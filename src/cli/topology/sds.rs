@@ -98,8 +98,9 @@ pub(crate) enum Verb {
     },
     /// Give your word that servers are switched off, so that fencing does not wait for their grace.
     #[command(
-        after_help = "Needed only when `pflex status` says that fencing waits. If one of them runs after all, a\n\
-                      fenced client may still write there. The word holds until the server sends a heartbeat, or\n\
+        after_help = "Needed only when `pflex status` says that fencing waits, or to move a disk from a silent\n\
+                      server of release 0.6.0. If one of them runs after all, it may still write to that disk, and\n\
+                      a fenced client may still write there. The word holds until the server sends a heartbeat, or\n\
                       the MDM leader changes.\n\n\
                       Example:\n  pflex sds confirm-off sds2 sds3 --yes"
     )]

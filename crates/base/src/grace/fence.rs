@@ -134,9 +134,13 @@ impl Fence {
         self.reports.get(&server).is_some_and(|it| it.attestation.is_some() && now.since(it.at) < UNHEARD_AFTER)
     }
 
+    /// Returns whether `server` has announced its stop, or was confirmed to be off, since its last attestation.
+    pub fn is_off(&self, server: SdsId) -> bool {
+        self.reports.get(&server).is_some_and(|report| report.attestation.is_none())
+    }
+
     fn unheard(&self, terms: &Terms, now: MonotonicTime) -> Vec<SdsId> {
-        let is_off = |server| self.reports.get(&server).is_some_and(|report| report.attestation.is_none());
-        terms.witnesses.iter().copied().filter(|server| !self.is_heard(*server, now) && !is_off(*server)).collect()
+        terms.witnesses.iter().copied().filter(|server| !self.is_heard(*server, now) && !self.is_off(*server)).collect()
     }
 
     /// Returns how far half of the witnesses have got.

@@ -198,7 +198,8 @@ fn an_attached_volume_is_neither_formatted_nor_taken_for_the_disk_whose_image_it
     name_disks(dir, &[&disk]);
     let superblock = disk.open().unwrap().1.superblock;
     known.remember(&entries[0], superblock.uuid, superblock.sds).unwrap();
-    let copy = format!("dd bs=1M conv=sparse,fsync if={} of={}", disk.entry.path.display(), volume.entry.path.display());
+    let copy =
+        format!("dd bs=1M conv=sparse,fsync if={} of={}", disk.entry.path.display(), volume.entry.path.display());
     stdout(&copy, Path::new("status=none"));
     for image in [&volume, &stacked] {
         // The disk is pulled, and the volume is found beside its name, or gets that name.
@@ -289,6 +290,41 @@ fn a_disk_in_service_is_closed_to_mkfs_and_to_other_servers() {
     assert!(is_busy(disk.open()));
     drop(serving);
     disk.open().unwrap();
+}
+
+/// Two loop devices on one file are two hosts' ports of one disk: each has its own claim and page cache.
+#[tokio::test]
+async fn the_former_owner_of_a_shared_disk_writes_nothing_after_the_takeover() {
+    let Some(disk) = Disk::new(64 * MIB, 512) else { return };
+    let image = disk.dir.path().join("image");
+    let other_port = Disk::over(&image);
+    let entry = DeviceFile { allow_thin: true, ..disk.entry.clone() };
+    let (mut former, report) = open(&entry, &disk.meta).unwrap();
+    let superblock = report.superblock;
+    former.mark_registered(DeviceId(1)).unwrap();
+    // Where the kernel refuses `io_uring`, the threads write the journal.
+    drop(former.use_uring());
+
+    let record = MdmDeviceRecord { incarnation: superblock.incarnation, ..MdmDeviceRecord::default() };
+    let context = OpenContext { sds: SdsId(2), mdm_records: [(superblock.uuid, record)].into(), ..open_context(1) };
+    let (taken, _) = open_one(&other_port.entry, &context, &other_port.meta).unwrap();
+    taken.close().await.unwrap();
+    let before = std::fs::read(&image).unwrap();
+
+    former
+        .replace_operations(
+            Default::default(),
+            Default::default(),
+            Default::default(),
+            Default::default(),
+            Default::default(),
+        )
+        .unwrap();
+    let closed = former.close().await;
+    disk.file().sync_all().unwrap();
+    assert!(std::fs::read(&image).unwrap() == before, "the former owner has written");
+    assert!(closed.is_err());
+    open_one(&other_port.entry, &context, &other_port.meta).unwrap();
 }
 
 #[test]

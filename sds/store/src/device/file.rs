@@ -11,13 +11,12 @@
 
 use std::{
     fs::{File, OpenOptions},
-    io::{self, IoSlice, IoSliceMut, Seek, SeekFrom, Write},
+    io::{self, IoSlice, IoSliceMut, Seek, SeekFrom},
     num::NonZeroU64,
-    os::fd::AsRawFd as _,
     os::unix::fs::{FileExt, FileTypeExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -32,20 +31,21 @@ use rustix::{
 use super::{
     ALIGNMENT, AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome,
     aligned_buffer::aligned_capacity,
+    creation::create_files,
     detect_thin_provisioning,
     direct_io::DirectIo,
+    ownership::Ownership,
     raw_disk_claim::{ClaimedDisk, is_block_device, wait_for_release},
     thread_pool::{IoThreadPool, Job},
     total_len,
     uring::{self, UringDevice},
+    write_back,
 };
 
 /// Threads in a device's read pool: enough to keep a solid-state disk's queue busy.
 const READ_THREADS: usize = 4;
 /// Threads that write data: large writes and the checkpoint. Both wait for the disk.
 const WRITE_THREADS: usize = 4;
-/// The size of each write that zero-fills the journal region.
-const FILL_BYTES: usize = 1 << 20;
 /// Maximum pieces in one vectored write; Linux allows 1,024.
 const MAX_PIECES: usize = 512;
 
@@ -138,6 +138,20 @@ impl FileDevice {
         self.files.direct
     }
 
+    /// Fails all writes to a raw disk once another host has changed the blocks at these offsets.
+    pub(crate) fn write_only_while_unchanged(&self, offsets: &[u64]) -> io::Result<()> {
+        let disk = self.files.durable_data.try_clone()?;
+        self.files.ownership.get_or_init(|| Ownership::new(disk, offsets));
+        // Recovery must read nothing that is older than these blocks.
+        self.files.evict(0, self.capacity());
+        Ok(())
+    }
+
+    /// Returns whether a write may start without first reading the disk.
+    pub(super) fn may_write_at_once(&self) -> bool {
+        self.files.ownership.get().is_none_or(Ownership::has_lease)
+    }
+
     /// Returns the descriptors for an `io_uring`. Those for reads do not hold the device's lock, and the journal's does.
     pub(super) fn ring_files(&self) -> io::Result<uring::Files> {
         let Files { data, uncached, durable_front, disk, .. } = &*self.files;
@@ -201,8 +215,8 @@ impl Device for FileDevice {
         match op {
             Op::Sync => self
                 .files
-                .inline_syncs
-                .sync_data()
+                .confirm_ownership()
+                .and_then(|()| self.files.inline_syncs.sync_data())
                 .map(|()| Done::Ok)
                 .map_err(|error| DeviceError::io(op.kind(), 0, 0, &error)),
             op => self.files.execute(op),
@@ -242,6 +256,8 @@ struct Files {
     sparse: bool,
     /// The exclusive claim on a raw disk; `None` for a regular file.
     disk: Option<ClaimedDisk>,
+    /// Set for the raw disk of an open store.
+    ownership: OnceLock<Ownership>,
 }
 
 impl Files {
@@ -293,6 +309,7 @@ impl Files {
             direct,
             sparse,
             disk,
+            ownership: OnceLock::new(),
         })
     }
 
@@ -312,7 +329,14 @@ impl Files {
         self.perform(op).map_err(|error| DeviceError::io(kind, offset, length, &error))
     }
 
+    fn confirm_ownership(&self) -> io::Result<()> {
+        self.ownership.get().map_or(Ok(()), Ownership::confirm)
+    }
+
     fn perform(&self, op: Op) -> io::Result<Done> {
+        if op.kind() != OpKind::Read {
+            self.confirm_ownership()?;
+        }
         match op {
             Op::Read { offset, length } => return self.read(offset, length).map(Done::Read),
             Op::Write { offset, data } => self.write(offset, &data)?,
@@ -363,7 +387,12 @@ impl Files {
         if offset >= self.front_bytes && self.uncached.try_write(at, data)? {
             return Ok(());
         }
-        self.uncached.with_direct_writes_excluded(at, length, || write_pieces(file, at, data))
+        self.uncached.with_direct_writes_excluded(at, length, || {
+            self.confirm_ownership()?;
+            write_pieces(file, at, data)
+        })?;
+        // Left in the page cache, the write could reach the disk after another host has taken it over.
+        self.ownership.get().map_or(Ok(()), |_| write_back::start(&self.durable_data, at, length))
     }
 
     fn write_many(&self, writes: &[(u64, Vec<Bytes>)]) -> io::Result<()> {
@@ -377,7 +406,7 @@ impl Files {
         writes.iter().try_for_each(|(offset, data)| self.write(*offset, data))?;
         // Linux reports a writeback error once per open file, so write back through another descriptor: the syncs of
         // `data` must still see the error.
-        write_back(&self.durable_data)
+        write_back::all(&self.durable_data)
     }
 
     /// Drops a range from the page cache. Only clean pages go, so no later write is lost; a failure only wastes memory.
@@ -389,7 +418,10 @@ impl Files {
 
     fn write_durable(&self, offset: u64, data: &AlignedBuffer) -> io::Result<()> {
         let (_, at) = self.locate(offset, data.len() as u64)?;
-        self.durable(offset).write_all_at(data.as_slice(), at)
+        match self.ownership.get() {
+            Some(ownership) => ownership.write(at, data.as_slice()),
+            None => self.durable(offset).write_all_at(data.as_slice(), at),
+        }
     }
 
     /// Returns the descriptor from [`open_durable`] of the file that holds this device offset.
@@ -399,7 +431,7 @@ impl Files {
 }
 
 /// Reads any range through a descriptor for direct IO, which takes only whole blocks.
-fn read_direct(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
+pub(super) fn read_direct(file: &File, offset: u64, length: usize) -> io::Result<BytesMut> {
     let skipped = (offset % ALIGNMENT as u64) as usize;
     let whole = (skipped + length).next_multiple_of(ALIGNMENT);
     let mut buffer = aligned_capacity(whole);
@@ -438,20 +470,7 @@ fn write_pieces(file: &File, mut offset: u64, pieces: &[Bytes]) -> io::Result<()
     Ok(())
 }
 
-/// Sends the dirty pages of a file to the disk and waits for them, without flushing the disk's cache.
-#[expect(unsafe_code, reason = "rustix has no sync_file_range")]
-fn write_back(file: &File) -> io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the call takes no pointer, and the descriptor is open while it is borrowed.
-    if unsafe { libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) } == 0 {
-        return Ok(());
-    }
-    let error = io::Error::last_os_error();
-    // Where a sandbox lacks or forbids `sync_file_range`, the next sync does all the writeback.
-    if matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EPERM)) { Ok(()) } else { Err(error) }
-}
-
-fn lock(file: &File) -> io::Result<()> {
+pub(super) fn lock(file: &File) -> io::Result<()> {
     flock(file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from)
 }
 
@@ -472,64 +491,6 @@ fn open_durable(path: &Path) -> io::Result<(File, bool)> {
         Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => Ok((open(libc::O_DSYNC)?, false)),
         Err(error) => Err(error),
     }
-}
-
-fn create_files(
-    config: &FileConfig,
-    is_block: bool,
-    front_bytes: u64,
-    total_bytes: u64,
-    preallocate: bool,
-    created: &mut Vec<PathBuf>,
-) -> io::Result<()> {
-    let fresh = |path: &Path, created: &mut Vec<PathBuf>| {
-        let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        created.push(path.to_owned());
-        lock(&file)?;
-        detect_thin_provisioning::set_nocow(&file);
-        io::Result::Ok(file)
-    };
-    let _claim = is_block.then(|| ClaimedDisk::claim(&config.path)).transpose()?;
-    let mut data = if is_block {
-        OpenOptions::new().read(true).write(true).open(&config.path)?
-    } else {
-        fresh(&config.path, created)?
-    };
-    let split = if config.journal_path.is_some() { front_bytes } else { 0 };
-    if !is_block {
-        data.set_len(total_bytes - split)?;
-        if preallocate {
-            fallocate(&data, FallocateFlags::empty(), 0, total_bytes - split)?;
-        }
-    }
-    match &config.journal_path {
-        Some(path) => {
-            let mut front = fresh(path, created)?;
-            zero_fill(&mut front, front_bytes)?;
-        }
-        None => {
-            data.seek(SeekFrom::Start(0))?;
-            zero_fill(&mut data, front_bytes)?;
-        }
-    }
-    data.sync_all()?;
-    // Sync the directories, so that the new file names are durable too.
-    for path in created.iter() {
-        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
-}
-
-fn zero_fill(file: &mut File, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0; FILL_BYTES];
-    let mut left = bytes;
-    while left > 0 {
-        let piece = left.min(FILL_BYTES as u64);
-        file.write_all(&zeros[..piece as usize])?;
-        left -= piece;
-    }
-    file.sync_all()
 }
 
 #[cfg(test)]

@@ -12,12 +12,14 @@
 mod aligned_buffer;
 pub mod attached_volume;
 mod batched_writes;
+mod creation;
 pub mod detect_thin_provisioning;
 mod direct_io;
 mod file;
 mod gpt_label_writer;
 mod huge_page;
 mod latency_metrics;
+pub(crate) mod ownership;
 pub mod physical_disk;
 pub mod raw_disk_claim;
 pub mod smart;
@@ -25,6 +27,7 @@ pub mod smart;
 pub mod testing;
 pub(crate) mod thread_pool;
 mod uring;
+mod write_back;
 
 use std::{
     io,

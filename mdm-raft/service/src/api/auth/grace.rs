@@ -106,6 +106,11 @@ impl Grace {
         self.delay(state, issued_by.unwrap_or(LogTime(u64::MAX)))
     }
 
+    /// Returns whether a server has stopped in order, or was confirmed to be off, under this leader.
+    pub(in crate::api) fn is_off(&self, server: SdsId) -> bool {
+        self.lock().fence.is_off(server)
+    }
+
     pub(in crate::api) fn findings(&self, state: &State) -> Option<Finding> {
         let (leading, now) = (self.lock(), MonotonicTime::now());
         if state.auth().grace_terms().is_empty() {
@@ -150,12 +155,13 @@ pub(in crate::api) async fn confirm_off(api: &Api, request: ConfirmOffRequest) -
     if !has_no_grace {
         let sds_ids = servers.iter().map(|server| server.get()).collect();
         api.propose_once(request.request, Body::ConfirmOff(proto::ConfirmOff { sds_ids })).await?;
-        let (mut leading, now) = (api.grace().lock(), MonotonicTime::now());
-        for server in servers {
-            // The server may have started meanwhile.
-            if !leading.fence.is_heard(server, now) {
-                leading.fence.record(server, None, api.log_time(), now);
-            }
+    }
+    let mut leading = api.grace().lock();
+    let now = MonotonicTime::now();
+    for server in servers {
+        // The server may have started meanwhile.
+        if !leading.fence.is_heard(server, now) {
+            leading.fence.record(server, None, api.log_time(), now);
         }
     }
     Ok(())

@@ -2,7 +2,7 @@
 
 use pflex_common::{certificate::ProcessRole, display::format_ms};
 use pflex_mdm_core::{
-    command::{Body, proto},
+    command::{Body, proto, releases::command_version_of},
     state::{State, limits::REVOKED_WITHIN_MS},
 };
 use pflex_proto::{
@@ -27,7 +27,20 @@ impl Api {
         };
         let (device, owner) = self.read(false, find).await?.1.map_err(|error| error::from_rejection(&error))?;
         if let Some(owner) = owner.filter(|owner| owner.id.get() != sds_id) {
-            let process = owner.registration.map(|registration| registration.process);
+            let process = owner.registration.as_ref().map(|registration| registration.process);
+            let has_closed = self.liveness().has_closed(owner.id, process, device.id);
+            // Expires after 0.7: a server of 0.6.0 does not notice that another host has taken its disk over.
+            let older = owner.registration.as_ref().filter(|it| command_version_of(&it.version).is_some());
+            if let Some(older) = older.filter(|_| !has_closed && !self.grace().is_off(owner.id)) {
+                let what = format!(
+                    "device {}: server {name} of release {} may still write to it; restart that server without the \
+                     disk, or if it is switched off or cannot reach the disk, run `pflex sds confirm-off {name}`",
+                    device.id,
+                    older.version,
+                    name = owner.name
+                );
+                return Err(grpc_error_status::status(Reason::Precondition, what));
+            }
             if !self.liveness().has_given_up(owner.id, process, device.id) {
                 let what = format!(
                     "device {}: server {} may still have it open; it moves once that server runs without it, or has \
@@ -38,9 +51,7 @@ impl Api {
                 );
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
-            if !self.liveness().has_closed(owner.id, process, device.id)
-                && let Some(delay) = self.read_local(|state| self.grace().delay_of_server(state, owner.id))
-            {
+            if !has_closed && let Some(delay) = self.read_local(|state| self.grace().delay_of_server(state, owner.id)) {
                 let why = if delay.why.is_empty() { "try again shortly" } else { &delay.why };
                 let what = format!("device {}: server {} may still serve from it; {why}", device.id, owner.name);
                 return Err(grpc_error_status::status(Reason::Precondition, what));

@@ -67,17 +67,22 @@ pub(crate) struct Behavior {
 impl FakeSds {
     /// Creates the SDS `s{n}` and starts its first process.
     pub(crate) async fn create(cluster: &Cluster, n: u8) -> Self {
+        Self::create_of_release(cluster, n, "").await
+    }
+
+    /// Like [`Self::create`]. A server that names its release also attests the grace.
+    pub(crate) async fn create_of_release(cluster: &Cluster, n: u8, release: &str) -> Self {
         let created = cluster.client.write(TIMEOUT, |connection, request| {
             let message = CreateSdsRequest { request: Some(request), name: format!("s{n}"), ..Default::default() };
             async move { AdminClient::new(connection).create_sds(message).await }
         });
         created.await.unwrap();
-        Self::start(cluster, n, 1).await
+        Self::start_process(&cluster.client, n, 1, None, release).await
     }
 
     /// Starts a new process of the SDS, with its device at `incarnation`.
     pub(crate) async fn start(cluster: &Cluster, n: u8, incarnation: u64) -> Self {
-        Self::start_process(&cluster.client, n, incarnation, None).await
+        Self::start_process(&cluster.client, n, incarnation, None, "").await
     }
 
     /// Starts a fake SDS in a cluster with restored metadata: it first reports its PG configurations.
@@ -87,10 +92,16 @@ impl FakeSds {
         incarnation: u64,
         pg_reports: Vec<GroupReport>,
     ) -> Self {
-        Self::start_process(client, n, incarnation, Some(pg_reports)).await
+        Self::start_process(client, n, incarnation, Some(pg_reports), "").await
     }
 
-    async fn start_process(client: &MdmClient, n: u8, incarnation: u64, pg_reports: Option<Vec<GroupReport>>) -> Self {
+    async fn start_process(
+        client: &MdmClient,
+        n: u8,
+        incarnation: u64,
+        pg_reports: Option<Vec<GroupReport>>,
+        release: &str,
+    ) -> Self {
         let process = Uuid::new_v4().as_bytes().to_vec();
         if let Some(groups) = pg_reports {
             let report = ReportGroupsRequest {
@@ -127,6 +138,7 @@ impl FakeSds {
                         path: format!("/dev/{n}"),
                         ..Default::default()
                     }],
+                    version: release.to_owned(),
                     follows_doubling: true,
                     follows_layers: true,
                     ..Default::default()
@@ -154,6 +166,7 @@ impl FakeSds {
             map: map.clone(),
             behavior: behavior_receiver,
             stamped,
+            attests: !release.is_empty(),
         }));
         Self { id: registered.id, process, map, stamp, behavior, shutdown, control: Some(control), heartbeats }
     }
@@ -211,6 +224,7 @@ struct HeartbeatTask {
     map: Watcher,
     behavior: watch::Receiver<Behavior>,
     stamped: watch::Sender<(u64, u64)>,
+    attests: bool,
 }
 
 impl HeartbeatTask {
@@ -288,6 +302,7 @@ async fn send_heartbeats(task: HeartbeatTask) {
                         log_time_ms: behavior.log_time_ms,
                         newest_key_id: if behavior.no_keys { 0 } else { newest_key_id },
                         links: behavior.cannot_reach.into_iter().flatten().map(link_down).collect(),
+                        attestation: task.attests.then(Default::default),
                         ..Default::default()
                     };
                     if sender.send(heartbeat).await.is_err() {

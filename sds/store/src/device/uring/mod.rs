@@ -163,7 +163,8 @@ impl Device for UringDevice {
     fn write_journal(&self, offset: u64, data: AlignedBuffer, done: Completion) {
         let mut write = Some(Write { offset, data, done });
         let end = self.data_file_offset().unwrap_or_else(|| self.capacity());
-        if let Some(valid) = write.take_if(|write| offset.saturating_add(write.data.len() as u64) <= end) {
+        let fits = |write: &Write| offset.saturating_add(write.data.len() as u64) <= end;
+        if let Some(valid) = write.take_if(|write| fits(write) && self.threads.may_write_at_once()) {
             write = self.state().queue.push_write(valid);
         }
         if let Some(Write { offset, data, done }) = write {
