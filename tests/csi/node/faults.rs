@@ -107,7 +107,7 @@ fn stale_devices_and_mounts_are_replaced_unstaged_or_collected() {
     for (claim, pod) in [&restaged, &unstaged, &forgotten, &raw] {
         node.unpublish(claim, pod).unwrap();
         node.unstage(claim).unwrap();
-        assert!(!pod.exists());
+        assert!(!pod.try_exists().unwrap());
     }
     drop(open_files);
     eventually("the last volume is removed", || node.records().is_empty().then_some(()));

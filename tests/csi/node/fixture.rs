@@ -144,7 +144,9 @@ impl Node {
         let cluster = eventually("the client answers", || pflex_attach::sdc_socket::identify(&self.client_dir()).ok());
         let id = format!("{}:{}", cluster.cluster_id, self.host.json(&format!("volume show {name} -o json"))["id"]);
         let (staging, mode) = (self.path(&format!("kubelet/staging/{name}")), Mode::SingleNodeMultiWriter);
-        fs::create_dir_all(&staging).unwrap();
+        fs::create_dir_all(staging.parent().unwrap()).unwrap();
+        // A stale mount may be there, and `create_dir_all` would `stat` it, which fails on XFS that has shut down.
+        fs::create_dir(&staging).unwrap_or_else(|error| assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists));
         Claim { name: name.to_owned(), id, staging, kind, mode, options: Vec::new(), key: None }
     }
 
