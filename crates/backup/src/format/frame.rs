@@ -3,11 +3,12 @@
 use std::cell::RefCell;
 
 use bytes::{Bytes, BytesMut};
+use ring::digest::SHA256;
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::{
     encryption::{ObjectKey, RepositoryKey},
-    records::FrameRef,
+    records::{Digest, FrameRef},
 };
 use crate::{Error, Result, store::Content};
 
@@ -25,16 +26,19 @@ pub(crate) struct EncodedFrame {
     pub(crate) payload: Bytes,
     pub(crate) raw_bytes: u32,
     pub(crate) crc32c: u32,
+    pub(crate) digest: Option<Digest>,
     pub(crate) compressed: bool,
 }
 
-pub(crate) fn encode(raw: Bytes) -> EncodedFrame {
+/// An encrypted frame needs no digest, because its tag covers its content and its address.
+pub(crate) fn encode(raw: Bytes, is_encrypted: bool) -> EncodedFrame {
     let compressed = COMPRESSOR.with_borrow_mut(|compressor| compressor.compress(&raw)).ok();
     // A saving below 3% is not worth the decompression.
     let compressed = compressed.filter(|compressed| compressed.len() < raw.len() - raw.len() / 32);
     EncodedFrame {
         raw_bytes: raw.len() as u32,
         crc32c: crc32c::crc32c(&raw),
+        digest: (!is_encrypted).then(|| digest(&raw)),
         compressed: compressed.is_some(),
         payload: compressed.map_or(raw, |compressed| compressed.into_boxed_slice().into()),
     }
@@ -74,8 +78,15 @@ pub(crate) fn decode(
     } else {
         stored.freeze()
     };
-    if raw.len() != frame.raw_bytes as usize || crc32c::crc32c(&raw) != frame.crc32c {
+    let is_intact = frame.digest.map_or_else(|| crc32c::crc32c(&raw) == frame.crc32c, |known| digest(&raw) == known);
+    if raw.len() != frame.raw_bytes as usize || !is_intact {
         return Err(corrupt("checksum mismatch"));
     }
     Ok(raw)
+}
+
+fn digest(raw: &[u8]) -> Digest {
+    let digest = ring::digest::digest(&SHA256, raw);
+    let words = digest.as_ref().as_chunks().0;
+    Digest { first: u64::from_le_bytes(words[0]), second: u64::from_le_bytes(words[1]) }
 }

@@ -57,6 +57,19 @@ pub(crate) struct FrameRef {
     pub(crate) crc32c: u32,
     #[prost(bool, tag = "7")]
     pub(crate) compressed: bool,
+    /// Absent if the frame is encrypted, or if a release up to 0.6.0 wrote this reference.
+    #[prost(message, optional, tag = "8")]
+    pub(crate) digest: Option<Digest>,
+}
+
+/// The first 16 bytes of the SHA-256 of a frame's raw bytes. The CRC misses the exchange of blocks that
+/// end in their own CRC.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Digest {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) first: u64,
+    #[prost(fixed64, tag = "2")]
+    pub(crate) second: u64,
 }
 
 impl FrameRef {

@@ -37,6 +37,9 @@ pub(crate) struct ModelVolume {
 }
 
 impl ModelVolume {
+    /// The version of blocks that end in their own CRC32C, as ext4's do. They all have the same CRC32C.
+    pub(crate) const ENDS_IN_CRC: u64 = 1 << 40;
+
     pub(crate) fn new(blocks: u64) -> Self {
         Self { blocks, versions: BTreeMap::new() }
     }
@@ -69,6 +72,10 @@ impl ModelVolume {
         }
         content[100..108].copy_from_slice(&block.to_le_bytes());
         content[108..116].copy_from_slice(&version.to_le_bytes());
+        if version == Self::ENDS_IN_CRC {
+            let crc = crc32c::crc32c(&content[..BLOCK - 4]);
+            content[BLOCK - 4..].copy_from_slice(&crc.to_le_bytes());
+        }
         content
     }
 }

@@ -59,6 +59,27 @@ async fn with_any_object_damaged_or_missing_verify_agrees_with_restore() {
 }
 
 #[tokio::test]
+async fn a_misplaced_block_is_detected_although_the_crc_is_the_same() {
+    const BLOCK: usize = crate::BLOCK_BYTES as usize;
+    for key in [&[], KEY] {
+        let (store, repository) = new_repository(key).await;
+        let first = ModelVolume::new(GIB).with(0..20, ModelVolume::ENDS_IN_CRC);
+        let second = first.with([30], 4);
+        back_up(&repository, "a", &first, None).await.unwrap();
+        back_up(&repository, "b", &second, Some(("a", &first))).await.unwrap();
+        let (object, content) = store.objects("packs/a/").into_iter().max_by_key(|(_, it)| it.len()).unwrap();
+        let mut misplaced = content.to_vec();
+        misplaced.copy_within(BLOCK..2 * BLOCK, 0);
+        assert!(!key.is_empty() || crc32c::crc32c(&misplaced) == crc32c::crc32c(&content));
+        store.set(&object, Some(misplaced.into()));
+        for (id, volume) in [("a", &first), ("b", &second)] {
+            assert!(verify(&repository, id).await.unwrap_err().is_damage());
+            assert!(check_restore(&repository, id, "v", volume).await.unwrap_err().is_damage());
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_base_with_a_missing_object_or_a_damaged_index_leads_to_a_full_backup() {
     let (store, repository) = new_repository(&[]).await;
     let first = ModelVolume::new(GIB).with(0..20, 2);

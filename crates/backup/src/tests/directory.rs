@@ -90,3 +90,17 @@ async fn a_listing_of_several_pages_has_each_file_once() {
     open(directory.path(), &[]).scan("packs/", |object| keys.push(object.key)).await.unwrap();
     assert_eq!((keys.len(), keys.iter().collect::<std::collections::BTreeSet<_>>().len()), (15003, 15003));
 }
+
+#[tokio::test]
+async fn a_new_backup_builds_on_frames_without_digests() {
+    let copy = tempfile::tempdir().unwrap();
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("samples/format-1/.");
+    assert!(std::process::Command::new("cp").arg("-r").arg(sample).arg(copy.path()).status().unwrap().success());
+    let repository = open(copy.path(), &[]);
+    let [_, base] = sample_volumes();
+    let changed = base.with([1], ModelVolume::ENDS_IN_CRC);
+    let made = back_up(&repository, "new", &changed, Some(("incremental", &base))).await.unwrap();
+    assert!(made.volumes[0].incremental);
+    verify(&repository, "new").await.unwrap();
+    check_restore(&repository, "new", "v", &changed).await.unwrap();
+}

@@ -102,13 +102,14 @@ impl IndexWriter {
     }
 
     async fn encode(&self, message: impl Message + 'static) -> Result<EncodedFrame> {
+        let is_encrypted = self.repository.key().is_some();
         let encode = move || match message.encode_to_vec() {
             raw if raw.len() >= MAX_FRAME_BYTES as usize / 2 => {
                 Err(Error::permanent("the volume's index is too large"))
             }
             // A frame cannot be empty. Field 15 is not defined, so readers skip it.
-            raw if raw.is_empty() => Ok(frame::encode(vec![15 << 3, 0].into())),
-            raw => Ok(frame::encode(raw.into())),
+            raw if raw.is_empty() => Ok(frame::encode(vec![15 << 3, 0].into(), is_encrypted)),
+            raw => Ok(frame::encode(raw.into(), is_encrypted)),
         };
         self.repository.compute(encode).await
     }

@@ -46,7 +46,8 @@ impl Repository {
             }
             let raw = buffer.split_to(buffer.len().min(FRAME_BYTES as usize)).freeze();
             read_bytes += raw.len() as u64;
-            let encoded = self.compute(move || Ok(frame::encode(raw))).await?;
+            let is_encrypted = self.key().is_some();
+            let encoded = self.compute(move || Ok(frame::encode(raw, is_encrypted))).await?;
             frames.push(index.add(PackKind::Data, 0, encoded).await?);
             progress(Progress { done_bytes: read_bytes, ..Progress::default() });
         }

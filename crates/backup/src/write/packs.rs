@@ -91,6 +91,7 @@ impl PackWriter {
             raw_bytes: frame.raw_bytes,
             crc32c: frame.crc32c,
             compressed: frame.compressed,
+            digest: frame.digest,
         };
         pack.payloads.push(frame.payload);
         pack.stored_bytes += reference.stored_bytes;

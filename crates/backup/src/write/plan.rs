@@ -135,7 +135,8 @@ impl SourceReader {
         let (end, read_bytes) = (reads[reads.len() - 1].end, u64::from(ranges::count(&reads)) * BLOCK_BYTES);
         let pieces = stream::iter(reads).map(|blocks| self.read(page, blocks)).buffered(MAX_VOLUME_REQUESTS).boxed();
         let pieces = pieces.try_collect().await?;
-        let data = self.repository.compute(move || Ok(encode_without_zeros(pieces))).await?;
+        let is_encrypted = self.repository.key().is_some();
+        let data = self.repository.compute(move || Ok(encode_without_zeros(pieces, is_encrypted))).await?;
         Ok(Step::Frame(FrameStep { data, end, read_bytes }))
     }
 
@@ -153,7 +154,7 @@ impl SourceReader {
 }
 
 /// `pieces` are data by their first block.
-fn encode_without_zeros(pieces: Vec<(u32, Bytes)>) -> Option<(EncodedFrame, Vec<Blocks>)> {
+fn encode_without_zeros(pieces: Vec<(u32, Bytes)>, is_encrypted: bool) -> Option<(EncodedFrame, Vec<Blocks>)> {
     let (mut blocks, mut parts) = (Vec::new(), Vec::new());
     for (first, data) in pieces {
         let mut non_zero = Vec::new();
@@ -176,5 +177,5 @@ fn encode_without_zeros(pieces: Vec<(u32, Bytes)>) -> Option<(EncodedFrame, Vec<
         parts.iter().for_each(|part| raw.extend_from_slice(part));
         raw.freeze()
     };
-    (total > 0).then(|| (frame::encode(raw), blocks))
+    (total > 0).then(|| (frame::encode(raw, is_encrypted), blocks))
 }
