@@ -1,7 +1,6 @@
 //! Runs the real event loop over loopback sockets, on a metadata database whose reads complete when the test says so.
 
 use std::{
-    cell::Cell,
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -67,7 +66,6 @@ pub(crate) struct Fixture {
     pub(crate) meta: Arc<MemoryMeta>,
     pub(crate) counters: Arc<DeviceCounters>,
     pub(crate) has_ring: bool,
-    clients: Cell<u64>,
     /// The data protocol of the next connections.
     pub(crate) version: u16,
     commands: mpsc::Sender<Command>,
@@ -134,7 +132,7 @@ impl Fixture {
         worker.run_cores();
         meta.set_manual_reads(true);
         tokio::task::spawn_local(worker.run());
-        Self { own, meta, counters, has_ring, clients: Cell::new(1), version: PROTOCOL_VERSION, commands }
+        Self { own, meta, counters, has_ring, version: PROTOCOL_VERSION, commands }
     }
 
     pub(crate) async fn connect(&self, peer: Peer) -> Socket {
@@ -155,8 +153,7 @@ impl Fixture {
         let token = test_authorization().token().clone();
         let token = Token { cluster: testing::CLUSTER, expires: LogTime(3_600_000), ..token };
         let mut socket = self.connect(Peer::Sdc { sdc: token.sdc, process: token.process }).await;
-        let generation =
-            Generation { boot: 1, counter: self.clients.replace(self.clients.get() + 1), process: token.process };
+        let generation = Generation { boot: 1, counter: 1, process: token.process };
         let (signed, key) = secret().sign(&token);
         let open = OpenSession { volume: token.volume, generation, token: signed, renews: None };
         socket.send(FrameKind::OpenSession, &open).await;
