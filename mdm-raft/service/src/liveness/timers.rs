@@ -70,6 +70,27 @@ impl<K: Ord + Copy> IdleTimers<K> {
     }
 }
 
+/// Tells work that shrinks from work that starts over again and again, whose amount merely goes up and down.
+#[derive(Debug, Default)]
+pub(crate) struct Backlog {
+    highest: u64,
+    /// Since `highest` was seen.
+    lowest: u64,
+}
+
+impl Backlog {
+    /// Returns whether less is left than before. Zero says nothing: it is also reported between two attempts.
+    pub(crate) const fn has_shrunk(&mut self, left: u64) -> bool {
+        let has_shrunk = left > 0 && left < self.lowest;
+        if left > self.highest {
+            *self = Self { highest: left, lowest: left };
+        } else if has_shrunk {
+            self.lowest = left;
+        }
+        has_shrunk
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

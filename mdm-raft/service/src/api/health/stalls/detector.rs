@@ -15,7 +15,7 @@ use pflex_mdm_core::{
     },
 };
 use pflex_proto::{
-    ids::{MdmId, SdsId, VolumeId},
+    ids::{DeviceId, MdmId, SdsId, VolumeId},
     pb,
 };
 
@@ -24,7 +24,7 @@ use crate::{
     api::volume::keys::locked_volumes,
     liveness::{
         ProgressReport,
-        timers::{IdleTimers, LagTimers},
+        timers::{Backlog, Counters, IdleTimers, LagTimers},
     },
 };
 
@@ -55,6 +55,31 @@ pub(super) struct Detector {
     maps: LagTimers<Component>,
     logs: LagTimers<MdmId>,
     jobs: IdleTimers<JobKey>,
+    resyncs: BTreeMap<JobKey, Resyncs>,
+}
+
+/// The resyncs of a job since its counters last changed.
+#[derive(Debug, Default)]
+struct Resyncs {
+    counters: Counters,
+    backlogs: BTreeMap<DeviceId, Backlog>,
+    /// How often one of them has shrunk.
+    steps: u64,
+}
+
+impl Resyncs {
+    /// Returns the job's counters, with the progress of its resyncs added.
+    fn observe(&mut self, job: &JobSample) -> Counters {
+        if self.counters != job.counters {
+            *self = Self { counters: job.counters, ..Self::default() };
+        }
+        for (device, left) in &job.left_bytes {
+            self.steps += u64::from(self.backlogs.entry(*device).or_default().has_shrunk(*left));
+        }
+        let mut counters = job.counters;
+        counters[2] += self.steps;
+        counters
+    }
 }
 
 impl Detector {
@@ -109,7 +134,9 @@ impl Detector {
     }
 
     fn idle_jobs(&mut self, now: Duration, sample: &Sample) -> Vec<Finding> {
-        let idle = self.jobs.observe(now, sample.jobs.iter().map(|(key, job)| (*key, job.counters)));
+        self.resyncs.retain(|key, _| sample.jobs.contains_key(key));
+        let counters = sample.jobs.iter().map(|(key, job)| (*key, self.resyncs.entry(*key).or_default().observe(job)));
+        let idle = self.jobs.observe(now, counters);
         let stall = |(key, idle): (JobKey, Duration)| {
             let JobSample { object, name, hint, .. } = sample.jobs.get(&key)?;
             let why = format!("its {name} has made no progress for {}: {hint}", whole_seconds(idle));
@@ -189,7 +216,7 @@ mod tests {
     fn a_job_is_named_after_ten_timeouts_without_progress_and_until_it_advances() {
         let at = |chunks| {
             let (object, name, hint) = (Noun::Pool.named("p"), "scrub".to_owned(), "a hint".to_owned());
-            let job = JobSample { counters: [1, chunks, 2], object, name, hint };
+            let job = JobSample { counters: [1, chunks, 2], left_bytes: Vec::new(), object, name, hint };
             Sample { timeout: TIMEOUT, jobs: [(JobKey::Scrub(PoolId(1)), job)].into(), ..Sample::default() }
         };
         let mut detector = Detector::default();
@@ -198,6 +225,30 @@ mod tests {
         let named = findings(&mut detector, TIMEOUT * 10, &at(7));
         assert_eq!(named, ["pool p: its scrub has made no progress for 5m: a hint"]);
         assert!(findings(&mut detector, TIMEOUT * 11, &at(8)).is_empty());
+    }
+
+    #[test]
+    fn a_resync_that_starts_over_for_ever_is_named_and_a_slow_one_is_not() {
+        let is_named = |left: fn(u64) -> u64| {
+            let mut detector = Detector::default();
+            (0..=400).any(|second| {
+                let job = JobSample {
+                    counters: [0, 64, 0],
+                    left_bytes: vec![(DeviceId(1), left(second))],
+                    object: Noun::Pool.named("p"),
+                    name: "rebuild".to_owned(),
+                    hint: String::new(),
+                };
+                let jobs = [(JobKey::Replicas(PoolId(1), Default::default()), job)].into();
+                let sample = Sample { timeout: TIMEOUT, jobs, ..Sample::default() };
+                !findings(&mut detector, Duration::from_secs(second), &sample).is_empty()
+            })
+        };
+        assert!(is_named(|second| second % 2), "it fails at its first chunk");
+        assert!(is_named(|second| 20 - second % 20), "it fails at its last chunk");
+        assert!(is_named(|_| 7));
+        assert!(!is_named(|second| 1_000 - second / 100));
+        assert!(!is_named(|second| [0, 1].get(second as usize).copied().unwrap_or(1_000 - second)), "it starts late");
     }
 
     #[test]

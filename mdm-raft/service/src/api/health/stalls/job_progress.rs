@@ -9,7 +9,7 @@ use pflex_mdm_core::{
         model::{BarrierId, JobId, JobKind, JobState},
     },
 };
-use pflex_proto::ids::{PoolId, VtreeId};
+use pflex_proto::ids::{DeviceId, PoolId, VtreeId};
 
 use crate::{api::Api, liveness::timers::Counters};
 
@@ -28,6 +28,8 @@ pub(super) enum JobKey {
 #[derive(Clone, Debug)]
 pub(super) struct JobSample {
     pub(super) counters: Counters,
+    /// The bytes that each primary has left to resync.
+    pub(super) left_bytes: Vec<(DeviceId, u64)>,
     /// The pool or volume that a background job works on.
     pub(super) object: Object,
     pub(super) name: String,
@@ -57,12 +59,16 @@ fn replica_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>
         let in_pool = resync.iter().filter(|(id, _)| state.device(**id).is_some_and(|it| it.pool == Some(pool.id)));
         // Measure progress by bytes left rather than bytes sent: a resync that keeps failing and restarting never stops
         // sending.
-        let left_bytes = in_pool.map(|(_, resync)| resync.left_bytes).fold(0, u64::saturating_add);
+        let left_bytes = in_pool.map(|(id, resync)| (*id, resync.left_bytes)).collect();
         let sample = JobSample {
-            counters: [job.pgs_done, job.pgs_left.into(), left_bytes],
+            counters: [job.pgs_done, job.pgs_left.into(), 0],
+            left_bytes,
             object: Noun::Pool.named(&pool.name),
             name: job.kind.to_string(),
-            hint: format!("{} placement groups are left; see `pflex rebuild list`", job.pgs_left),
+            hint: format!(
+                "{} placement groups are left; see `pflex rebuild list`, and their primaries' logs",
+                job.pgs_left
+            ),
         };
         jobs.insert(JobKey::Replicas(job.pool, job.id), sample);
     }
@@ -95,7 +101,10 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
             None => "it waits for every server to confirm the cluster map".to_owned(),
         };
         let (counters, object) = ([scrub.pass, chunks, unfinished.len() as u64], Noun::Pool.named(&pool.name));
-        jobs.insert(JobKey::Scrub(pool.id), JobSample { counters, object, name: "scrub".to_owned(), hint });
+        jobs.insert(
+            JobKey::Scrub(pool.id),
+            JobSample { counters, left_bytes: Vec::new(), object, name: "scrub".to_owned(), hint },
+        );
     }
 }
 
@@ -108,6 +117,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         let trouble = reports.into_iter().map(|report| report.trouble).max().filter(|trouble| !trouble.is_empty());
         let sample = JobSample {
             counters: [moving.round.into(), copied_bytes, done_pgs as u64],
+            left_bytes: Vec::new(),
             object: Noun::Volume.named(&volume.name),
             name: "move".to_owned(),
             hint: trouble.unwrap_or_else(|| "check the servers of both pools".to_owned()),
@@ -119,6 +129,7 @@ fn volume_jobs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>)
         let sample = JobSample {
             // The progress counters of a snapshot barrier never change, because a retry is not progress.
             counters: Counters::default(),
+            left_bytes: Vec::new(),
             object: Noun::Volume.named(&volume.name),
             name: "snapshot barrier".to_owned(),
             hint: barrier.void.clone().unwrap_or_else(|| "check the servers of its pool".to_owned()),
