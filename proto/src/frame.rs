@@ -89,6 +89,12 @@ pub enum FrameKind {
     CandidatesReply = 23,
     /// `data::Pause`, only to clients and devices that speak `data::FLOW_CONTROL_SINCE`.
     Pause = 24,
+    /// A `data::ReadRequest` for the receiver's own replica, only to devices that speak `data::REPLICA_READS_SINCE`.
+    ReplicaRead = 25,
+    /// The same with a single-use IO token (`data::WithToken`).
+    ReplicaReadWithToken = 26,
+    /// The frame carries a `data::ReplicaReadReply`, with the data as payload.
+    ReplicaReadReply = 27,
     /// A message between two replicas of a placement group; the SDS defines its format.
     Replication = 32,
     /// A lease request or grant between two SDSs; the SDS defines it.
@@ -126,6 +132,9 @@ impl FrameKind {
             22 => Self::CandidatesWithToken,
             23 => Self::CandidatesReply,
             24 => Self::Pause,
+            25 => Self::ReplicaRead,
+            26 => Self::ReplicaReadWithToken,
+            27 => Self::ReplicaReadReply,
             32 => Self::Replication,
             33 => Self::Lease,
             34 => Self::Copy,

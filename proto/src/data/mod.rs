@@ -9,6 +9,7 @@ mod block_sums;
 mod candidate_query;
 mod diff_and_copy_requests;
 mod flow_control;
+mod replica_read;
 mod zeros_query;
 
 use pflex_checksum::{ChecksumKind, first_damaged};
@@ -18,6 +19,7 @@ pub use self::{
     candidate_query::{CANDIDATES_SINCE, CandidatesReply, CandidatesRequest, MAX_CANDIDATES},
     diff_and_copy_requests::{CHANGES_SINCE, ChangesRequest, CopyRequest, ExecutedWrite},
     flow_control::{FLOW_CONTROL_SINCE, Pause, Progress},
+    replica_read::{REPLICA_READS_SINCE, REPLICAS_OF, ReplicaReadReply},
     zeros_query::{MAX_ZEROS_CHUNKS, ZEROS_SINCE, ZerosReply, ZerosRequest},
 };
 use crate::{

@@ -1,6 +1,7 @@
 //! The volumes mapped to this client, as the map has them, offered as NBD exports under their names.
 //!
 //! A snapshot is a volume called `volume@snapshot`, with mappings of its own. Internal volumes are not exports.
+//! `NAME/replicas-of/SERVER` is an unlisted, read-only export of what that server's replicas hold.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
@@ -10,7 +11,7 @@ use pflex_common::map::{Access, ClusterMap, Limits, MappingIdentity, PoolInfo, V
 use pflex_common::shutdown::Shutdown;
 use pflex_proto::auth::io_token::TokenMode;
 use pflex_proto::ids::{ClusterGeneration, Revision, SdcId, VolumeEpoch, VolumeId};
-use pflex_proto::{id_in_place_of_name, internal_volume};
+use pflex_proto::{data::REPLICAS_OF, id_in_place_of_name, internal_volume};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -161,6 +162,7 @@ impl MappedVolumes {
                 let sds = map.sds.get(&device.sds)?;
                 Some((device.id, (device.sds, sds.data.clone()?)))
             });
+            self.engine.routes().set_configs(map.pgs.clone());
             self.engine.routes().replace(map.pgs.values().map(AsRef::as_ref), addresses);
         }
 
@@ -438,14 +440,21 @@ impl Exports for MappedVolumes {
         self.read().values().map(|mapped| summary(&mapped.info)).collect()
     }
 
-    async fn open(&self, name: &str) -> Result<Export<MeteredBackend>, OpenError> {
+    async fn open(&self, export: &str) -> Result<Export<MeteredBackend>, OpenError> {
+        let (name, server) = export.split_once(REPLICAS_OF).map_or((export, None), |(name, sds)| (name, Some(sds)));
         let grace = if self.is_authoritative() { NAME_GRACE } else { CATCH_UP_GRACE };
         let mapped = self.wait_for(grace, || self.find(name)).await.ok_or_else(|| self.unknown_export_error(name))?;
         let refused = |reason| OpenError::Refused { name: mapped.info.name.clone(), reason };
         let cipher = self.cipher_with_reload(&mapped).await.map_err(refused)?;
         let unmapped = || OpenError::Unknown { name: name.to_owned() };
-        let (backend, ended) = self.backend(&mapped, cipher).ok_or_else(unmapped)?;
-        Ok(Export { info: mapped.info, backend: Arc::new(backend), ended })
+        let (mut backend, ended) = self.backend(&mapped, cipher).ok_or_else(unmapped)?;
+        let mut info = mapped.info.clone();
+        if let Some(server) = server {
+            let id = self.map().sds.values().find(|sds| sds.name == server).map(|sds| sds.id);
+            backend.read_replicas_of(id.ok_or_else(|| refused(format!("there is no server {server}")))?);
+            info = ExportInfo { name: format!("{}{REPLICAS_OF}{server}", info.name), read_only: true, ..info };
+        }
+        Ok(Export { info, backend: Arc::new(backend), ended })
     }
 
     /// Resolves the base snapshot of a changed-block query within the export's snapshot tree: by `id:N`, by its short

@@ -5,10 +5,11 @@
 //! must not overwrite it.
 
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 
 use pflex_common::{
     fast_map::FastMap,
+    map,
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::ids::{DeviceId, Epoch, PgId, SdsId, VolatilityId};
@@ -32,6 +33,8 @@ struct Table {
     pgs: FastMap<PgId, Route>,
     /// The SDS and data-plane address of each device.
     addresses: HashMap<DeviceId, (SdsId, Endpoint)>,
+    /// Shared with the cluster map, and needed only to read one server's replicas.
+    configs: map::Table<PgId, Arc<PgConfig>>,
 }
 
 /// The routing table of this process: the primary of each PG and the address of each device.
@@ -95,6 +98,19 @@ impl Routes {
     /// Returns the route of a placement group, or `None` if the map has no such PG.
     pub fn route(&self, pg: PgId) -> Option<Route> {
         self.table.read().unwrap_or_else(PoisonError::into_inner).pgs.get(&pg).copied()
+    }
+
+    /// Supplies the configurations for [`Self::replica_on`].
+    pub fn set_configs(&self, configs: map::Table<PgId, Arc<PgConfig>>) {
+        self.table.write().unwrap_or_else(PoisonError::into_inner).configs = configs;
+    }
+
+    /// Returns the epoch of a PG, and its in-sync replica on `server` or else its primary.
+    pub fn replica_on(&self, pg: PgId, server: SdsId) -> Option<(Epoch, DeviceId)> {
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        let config = table.configs.get(&pg)?;
+        let own = config.in_sync.iter().find(|member| member.sds == server).map(|member| member.device);
+        Some((config.epoch, own.unwrap_or(config.primary?)))
     }
 
     /// The server of a device, and its data-plane address.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use pflex_common::telemetry::latency_histogram::Histogram;
 use pflex_common::telemetry::trace::{self, ActiveSpan, Context};
-use pflex_proto::ids::{ByteCount, ByteOffset, VolumeId};
+use pflex_proto::ids::{ByteCount, ByteOffset, SdsId, VolumeId};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -123,6 +123,11 @@ impl MeteredBackend {
     /// See [`VolumeBackend::set_deadline`].
     pub fn set_deadline(&mut self, deadline: Duration) {
         self.volume.set_deadline(deadline);
+    }
+
+    /// See [`VolumeBackend::read_replicas_of`].
+    pub const fn read_replicas_of(&mut self, server: SdsId) {
+        self.volume.read_replicas_of(server);
     }
 
     /// For a front end that must be able to withdraw throttled requests: it calls [`Self::admit`] before each request,

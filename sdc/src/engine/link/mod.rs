@@ -16,7 +16,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use pflex_common::socket_io::SpareBuffers;
 use pflex_common::telemetry::trace::{ActiveSpan, Context, Kind};
-use pflex_proto::data::{AllocationReply, CandidatesReply, Checksums, Refusal, WriteKind, ZerosReply};
+use pflex_proto::data::{
+    AllocationReply, CandidatesReply, Checksums, Refusal, ReplicaReadReply, WriteKind, ZerosReply,
+};
 use pflex_proto::ids::{ChunkIndex, ClusterId, DeviceId, Epoch, OperationId, ProcessId, SdcId, VolatilityId, VolumeId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -50,6 +52,8 @@ pub struct Greeting {
 pub enum Operation {
     /// Read the request's byte range within one chunk.
     Read,
+    /// Read that range from the device's own replica, even if it is a secondary.
+    ReplicaRead,
     /// Report which blocks of the request's range hold data.
     Allocation,
     /// Report which blocks of the request's range differ between the volume and this snapshot.
@@ -119,6 +123,8 @@ pub struct Request {
 pub enum DeviceReply {
     /// The data read and its checksums, or `None` for a hole.
     Read(Option<(Checksums, Bytes)>),
+    /// What the device's own replica has.
+    ReplicaRead(ReplicaReadReply, Bytes),
     /// The reply to a block status query: which blocks of the range hold data.
     Allocation(AllocationReply),
     /// The chunks that are all zeros; empty if the server's protocol version lacks the query.

@@ -147,7 +147,7 @@ impl Window {
 /// Returns the flow of a request and the bytes that it counts as; `None` if it never waits.
 fn cost(request: &Request) -> Option<(Flow, u32)> {
     let (writes, bytes) = match &request.operation {
-        Operation::Read => (false, request.part.length),
+        Operation::Read | Operation::ReplicaRead => (false, request.part.length),
         Operation::Write(write) => match write.kind {
             WriteKind::Data | WriteKind::BulkData | WriteKind::ZeroNoHole => (true, request.part.length),
             WriteKind::Trim | WriteKind::Zero => (true, 0),

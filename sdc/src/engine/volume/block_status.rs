@@ -99,6 +99,7 @@ async fn query_part(volume: &Volume, part: Part, deadline: Instant) -> Result<Op
             DeviceReply::Read(_)
             | DeviceReply::Zeros(_)
             | DeviceReply::Candidates(_)
+            | DeviceReply::ReplicaRead(..)
             | DeviceReply::Done
             | DeviceReply::Written(_)
             | DeviceReply::Flushed(_),

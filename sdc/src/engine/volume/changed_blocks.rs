@@ -59,6 +59,7 @@ impl Volume {
             DeviceReply::Read(_)
             | DeviceReply::Zeros(_)
             | DeviceReply::Candidates(_)
+            | DeviceReply::ReplicaRead(..)
             | DeviceReply::Done
             | DeviceReply::Written(_)
             | DeviceReply::Flushed(_) => Err(IoError::Failed("unexpected reply to a changed-block query".to_owned())),

@@ -12,6 +12,7 @@ mod block_status;
 mod bulk_writes;
 mod candidate_chunks;
 mod changed_blocks;
+mod replica_read;
 mod retry_backoff_and_deadline;
 mod skip_already_zero_chunks;
 mod statistics;
@@ -26,7 +27,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pflex_proto::auth::io_token::Rights;
 use pflex_proto::data::WriteKind;
-use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, VolumeId, VtreeId};
+use pflex_proto::ids::{ByteCount, ByteOffset, DeviceId, Epoch, OperationId, PgId, SdsId, VolumeId, VtreeId};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -41,7 +42,7 @@ use super::{
     tokens::{VolumeAuth, per_io_token_fetcher::Plan},
     write_order_and_op_ids::WriteTracker,
 };
-use crate::block::{BlockBackend, ByteRange, Durability, Extent, IoError, Payload, Piece, ZeroOptions};
+use crate::block::{BlockBackend, ByteRange, Durability, Extent, ExtentState, IoError, Payload, Piece, ZeroOptions};
 
 /// Maximum per-chunk parts of one request in flight. Covers the largest read or write (33 parts), but keeps a 4 GiB
 /// TRIM from flooding the cluster with 4,096 requests.
@@ -96,6 +97,11 @@ trait Attempts: Send {
     /// such token.
     fn plan(&self) -> Option<(OperationId, Rights)> {
         Some((OperationId(0), Rights::Read))
+    }
+
+    /// Returns the server whose replica is asked in place of the primary, where it has one in sync.
+    fn server(&self) -> Option<SdsId> {
+        None
     }
 
     /// Records the outcome of one attempt of a chunk's IO, before the retry loop decides what to do.
@@ -226,6 +232,8 @@ impl Volume {
     ) -> Result<DeviceReply, IoError> {
         let mut backoff = Backoff::new(allowed);
         let mut retried = None;
+        let server = attempts.server();
+        let target_of = |pg| server.map_or_else(|| self.primary_of(pg), |sds| self.engine.routes.replica_on(pg, sds));
         loop {
             if backoff.is_retrying() {
                 retried.get_or_insert_with(|| self.statistics.retried_parts.enter(Instant::now()));
@@ -242,7 +250,7 @@ impl Volume {
             }
             // Subscribe before reading the route, so that no change between reading and waiting is missed.
             let mut changes = backoff.is_retrying().then(|| self.engine.routes.subscribe());
-            let Some((epoch, device)) = self.primary_of(part.pg) else {
+            let Some((epoch, device)) = target_of(part.pg) else {
                 let changes = changes.get_or_insert_with(|| self.engine.routes.subscribe());
                 self.statistics.record_failure(&backoff, part.pg, &NO_PRIMARY);
                 backoff.restart_grace();
@@ -254,7 +262,7 @@ impl Volume {
                 Err(why) => Err(AttemptError::NoOperationToken(why)),
                 // The primary changed while the single-use IO token was fetched, and the token is valid only at the old
                 // one.
-                Ok(Some(_)) if self.primary_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
+                Ok(Some(_)) if target_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
                 Ok(operation_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
                     let (auth, is_background) = (Arc::clone(&self.auth), self.is_background.load(Ordering::Relaxed));
@@ -280,6 +288,8 @@ impl Volume {
             let mut changes = changes.unwrap_or_else(|| self.engine.routes.subscribe());
             match classify(&error, learned) {
                 RetryDecision::RetryNow => backoff.retry_now(&error).await?,
+                // The wait below ends as soon as the device is not the primary.
+                RetryDecision::BackOff if server.is_some() => backoff.wait(&mut changes, &error).await?,
                 RetryDecision::BackOff => {
                     backoff.restart_grace();
                     backoff
@@ -350,6 +360,7 @@ impl Volume {
                 | DeviceReply::Allocation(_)
                 | DeviceReply::Zeros(_)
                 | DeviceReply::Candidates(_)
+                | DeviceReply::ReplicaRead(..)
                 | DeviceReply::Written(_)
                 | DeviceReply::Flushed(_) => {
                     return Err(IoError::Failed("unexpected reply to a read".to_owned()));
@@ -420,13 +431,20 @@ pub struct VolumeBackend<G = AdmitAll> {
     admission: G,
     /// How long each request of this handle is retried before it fails with EIO.
     deadline: Duration,
+    /// Reads show this server's replicas.
+    replicas_of: Option<SdsId>,
 }
 
 impl<G> VolumeBackend<G> {
     /// Creates a block device handle on a mapped volume. `session` comes from [`Volume::session`].
     pub fn new(volume: Arc<Volume>, session: CancellationToken, admission: G) -> Self {
         let deadline = volume.engine.timeouts.io_deadline;
-        Self { volume, session, admission, deadline }
+        Self { volume, session, admission, deadline, replicas_of: None }
+    }
+
+    /// Makes this handle read each chunk from `server`'s replica, or from the primary if it has none in sync.
+    pub const fn read_replicas_of(&mut self, server: SdsId) {
+        self.replicas_of = Some(server);
     }
 
     /// Replaces the engine's IO deadline for this handle. [`NO_DEADLINE`] is the maximum.
@@ -501,7 +519,9 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
         self.admission.admit(range.length.0).await?;
         let volume = &self.volume;
         let mut parts = volume.spec().layout.parts(range);
-        let outcome = if parts.len() == 1 {
+        let outcome = if let Some(server) = self.replicas_of {
+            Box::pin(volume.read_replicas(parts.collect(), server, self.deadline)).await
+        } else if parts.len() == 1 {
             volume
                 .read_part(parts.next().expect("the request has exactly one part"), self.deadline)
                 .await
@@ -553,6 +573,10 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
     }
 
     async fn extents(&self, range: ByteRange, max: usize) -> Result<Vec<Extent>, IoError> {
+        // Only primaries answer queries, and a hole in theirs may be data in another replica.
+        if self.replicas_of.is_some() {
+            return Ok(vec![Extent { length: range.length, state: ExtentState::Data }]);
+        }
         block_status::extents(&self.volume, range, max, self.deadline).await
     }
 }

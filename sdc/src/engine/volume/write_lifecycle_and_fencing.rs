@@ -203,6 +203,7 @@ impl WritePart {
             | DeviceReply::Allocation(_)
             | DeviceReply::Zeros(_)
             | DeviceReply::Candidates(_)
+            | DeviceReply::ReplicaRead(..)
             | DeviceReply::Flushed(_)
             | DeviceReply::Done => Err(IoError::Failed("unexpected reply to a write".to_owned())),
         }

@@ -196,7 +196,7 @@ impl Worker {
             self.run_cores_for(Dependency::NextInBatch);
             has_completed = true;
         }
-        has_completed
+        has_completed | self.requests.replica_reads.poll(context, &self.env, &mut self.connections)
     }
 
     /// While the journal is full, client requests wait. Other replicas are still served, so that servers cannot

@@ -10,8 +10,8 @@ use pflex_proto::{
     auth::io_token,
     codec::Wire,
     data::{
-        AllocationRequest, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest, IoHeader,
-        MAX_SMALL_WRITE_BYTES, OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind,
+        AllocationReply, AllocationRequest, CandidatesRequest, ChangesRequest, Checksums, FlushReply, FlushRequest,
+        IoHeader, MAX_SMALL_WRITE_BYTES, OpenSession, ReadRequest, RefusalCode, SessionOpened, WithToken, WriteKind,
         WriteRequest, ZerosRequest,
     },
     frame::{FrameKind, TraceBytes},
@@ -24,6 +24,7 @@ use super::{
     gate::AdmittedRequest,
     heads::HeadLayers,
     pending_requests::{PendingRequest, RequestKind},
+    replica_reads::ReplicaRead,
     requests::{RequestContext, Requests},
     trace_spans::RequestSpan,
     zero_chunk_query::find_zeros,
@@ -106,6 +107,7 @@ impl ClientIo {
             FrameKind::Write | FrameKind::WriteWithToken => self.on_write(requests, cx, id, frame),
             FrameKind::Changes | FrameKind::ChangesWithToken => self.on_changes(requests, cx, id, &frame),
             FrameKind::Flush => self.on_flush(requests, cx, id, &frame),
+            FrameKind::ReplicaRead | FrameKind::ReplicaReadWithToken => self.on_replica_read(requests, cx, id, &frame),
             FrameKind::Zeros => self.on_zeros(requests, cx, id, &frame),
             FrameKind::Candidates | FrameKind::CandidatesWithToken => self.on_candidates(requests, cx, id, &frame),
             FrameKind::Hello
@@ -117,6 +119,7 @@ impl ClientIo {
             | FrameKind::FlushReply
             | FrameKind::ZerosReply
             | FrameKind::CandidatesReply
+            | FrameKind::ReplicaReadReply
             | FrameKind::Refusal
             | FrameKind::Copy
             | FrameKind::Pause
@@ -181,6 +184,24 @@ impl ClientIo {
     ) -> Result<(), AdmissionError> {
         let (ReadRequest { io }, token) = decode_request(frame)?;
         self.begin_read(requests, cx, id, frame, (&io, token), RequestKind::Read)
+    }
+
+    fn on_replica_read(
+        &mut self,
+        requests: &mut Requests,
+        cx: &mut RequestContext<'_>,
+        id: ConnectionId,
+        frame: &Frame,
+    ) -> Result<(), AdmissionError> {
+        let (ReadRequest { io }, token) = decode_request(frame)?;
+        let attached_token = token.as_deref().map(|token| (token, OperationId(0)));
+        let (_, authorization) = self.admit(cx.env, id, &io, IoIntent::Read, attached_token, frame)?;
+        let token = authorization.token().id;
+        let sealed = AllocationReply { written: [0; 4] };
+        let read = ReplicaRead { connection: id, request_id: frame.header.request_id, io, authorization, sealed };
+        requests.replica_reads.start(cx, read)?;
+        requests.token_usage().record_use(cx.env, token, false, io.length.into());
+        Ok(())
     }
 
     fn on_allocation(
@@ -455,6 +476,7 @@ fn decode_request<T: Wire>(frame: &Frame) -> Result<(T, Option<Vec<u8>>), Admiss
             | FrameKind::AllocationWithToken
             | FrameKind::ChangesWithToken
             | FrameKind::CandidatesWithToken
+            | FrameKind::ReplicaReadWithToken
     );
     if !has_token {
         return Ok((io_token::decode_unverified(&frame.body).map_err(malformed)?, None));

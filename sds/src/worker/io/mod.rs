@@ -6,6 +6,7 @@ pub(super) mod candidate_query;
 pub(super) mod gate;
 pub(super) mod heads;
 pub(super) mod pending_requests;
+mod replica_reads;
 pub(super) mod requests;
 pub(super) mod space;
 pub(super) mod stalled_pgs;

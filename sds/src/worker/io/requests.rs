@@ -24,6 +24,7 @@ use super::{
     gate::{AdmittedRequest, BarrierGate},
     heads::HeadLayers,
     pending_requests::{PendingRequest, PendingRequests, RequestKind},
+    replica_reads::ReplicaReads,
     space::{PoolSpace, Verdict},
     stalled_pgs::StalledPgs,
     token_usage::TokenUsage,
@@ -70,6 +71,7 @@ pub(crate) struct Requests {
     gate: BarrierGate,
     token_usage: TokenUsage,
     pub(crate) stalled: StalledPgs,
+    pub(crate) replica_reads: ReplicaReads,
     /// Injected bug for the simulator: writes that are not yet ordered are not recalled when a snapshot is taken.
     #[cfg(test)]
     pub(crate) skips_recall: bool,

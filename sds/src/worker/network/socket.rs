@@ -48,10 +48,13 @@ fn peek<T: Wire>(frame: &Frame) -> Option<T> {
     use FrameKind as K;
     let mut body = Reader::new(&frame.body);
     let kind = frame.header.kind;
-    if matches!(kind, K::ReadWithToken | K::WriteWithToken | K::AllocationWithToken | K::ChangesWithToken) {
+    if matches!(
+        kind,
+        K::ReadWithToken | K::WriteWithToken | K::AllocationWithToken | K::ChangesWithToken | K::ReplicaReadWithToken
+    ) {
         let token_bytes = body.get::<u32>().ok()?;
         body.take(token_bytes as usize).ok()?;
-    } else if !matches!(kind, K::Read | K::Write | K::Allocation | K::Changes) {
+    } else if !matches!(kind, K::Read | K::Write | K::Allocation | K::Changes | K::ReplicaRead) {
         return None;
     }
     body.get().ok()

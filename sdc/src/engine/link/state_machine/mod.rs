@@ -22,9 +22,9 @@ use pflex_proto::auth::io_token::SessionKey;
 use pflex_proto::codec::Wire;
 use pflex_proto::data::{
     AllocationReply, AllocationRequest, BULK_DATA_SINCE, CANDIDATES_SINCE, CHANGES_SINCE, CandidatesRequest,
-    ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession, Pause, ReadReply, ReadRequest, Refusal,
-    RefusalCode, SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, XXH3_SINCE, ZEROS_SINCE, ZerosReply,
-    ZerosRequest,
+    ChangesRequest, FlushReply, FlushRequest, IoHeader, OpenSession, Pause, REPLICA_READS_SINCE, ReadReply,
+    ReadRequest, Refusal, RefusalCode, SessionOpened, WithToken, WriteKind, WriteReply, WriteRequest, XXH3_SINCE,
+    ZEROS_SINCE, ZerosReply, ZerosRequest,
 };
 use pflex_proto::frame::{
     FrameError, FrameHeader, FrameKind, HEADER_SIZE, TRACES_SINCE, TraceBytes, encode_frame, encode_traced_frame,
@@ -75,6 +75,7 @@ pub(super) struct LinkState {
     supports_changes: bool,
     /// Whether the data protocol version negotiated with the device supports ranged queries.
     supports_candidates: bool,
+    supports_replica_reads: bool,
     supports_bulk_data: bool,
     supports_xxh3: bool,
     generations: Arc<Generations>,
@@ -103,6 +104,7 @@ impl LinkState {
             supports_zeros: version >= ZEROS_SINCE,
             supports_changes: version >= CHANGES_SINCE,
             supports_candidates: version >= CANDIDATES_SINCE,
+            supports_replica_reads: version >= REPLICA_READS_SINCE,
             supports_bulk_data: version >= BULK_DATA_SINCE,
             supports_xxh3: version >= XXH3_SINCE,
             generations,
@@ -261,6 +263,16 @@ impl LinkState {
                 encode_with_mac(&mut self.scratch, kinds, from, 0, key, ReadRequest { io }, operation_token);
                 self.output.put(&self.scratch);
             }
+            Operation::ReplicaRead if !self.supports_replica_reads => {
+                let why = "the server runs a release that cannot read one replica; upgrade it".to_owned();
+                let refusal = Refusal { code: RefusalCode::BadRequest, config: None, why };
+                return submission.complete(Err(AttemptError::Refused(refusal)));
+            }
+            Operation::ReplicaRead => {
+                let kinds = (FrameKind::ReplicaRead, FrameKind::ReplicaReadWithToken);
+                encode_with_mac(&mut self.scratch, kinds, from, 0, key, ReadRequest { io }, operation_token);
+                self.output.put(&self.scratch);
+            }
             Operation::Allocation => {
                 let kinds = (FrameKind::Allocation, FrameKind::AllocationWithToken);
                 encode_with_mac(&mut self.scratch, kinds, from, 0, key, AllocationRequest { io }, operation_token);
@@ -382,6 +394,7 @@ impl LinkState {
                 let ReadReply { hole, checksums } = header.decode(body)?;
                 Ok(DeviceReply::Read((!hole).then_some((checksums, payload))))
             }
+            FrameKind::ReplicaReadReply => Ok(DeviceReply::ReplicaRead(header.decode(body)?, payload)),
             FrameKind::AllocationReply => Ok(DeviceReply::Allocation(header.decode::<AllocationReply>(body)?)),
             FrameKind::ZerosReply => Ok(DeviceReply::Zeros(header.decode::<ZerosReply>(body)?)),
             FrameKind::CandidatesReply => Ok(DeviceReply::Candidates(Box::new(header.decode(body)?))),
@@ -402,6 +415,8 @@ impl LinkState {
             | FrameKind::ChangesWithToken
             | FrameKind::Candidates
             | FrameKind::CandidatesWithToken
+            | FrameKind::ReplicaRead
+            | FrameKind::ReplicaReadWithToken
             | FrameKind::Copy
             | FrameKind::Progress
             | FrameKind::Replication
@@ -415,6 +430,7 @@ impl LinkState {
             let fits = match (&submission.request.operation, &outcome) {
                 (_, Err(_))
                 | (Operation::Read, Ok(DeviceReply::Read(_)))
+                | (Operation::ReplicaRead, Ok(DeviceReply::ReplicaRead(..)))
                 | (Operation::Allocation | Operation::Changes(_), Ok(DeviceReply::Allocation(_)))
                 | (Operation::Zeros(_), Ok(DeviceReply::Zeros(_)))
                 | (Operation::Candidates(_), Ok(DeviceReply::Candidates(_)))
