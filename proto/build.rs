@@ -11,6 +11,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         [
             "pflex/mdm.proto",
             "pflex/alerts.proto",
+            "pflex/comparisons.proto",
             "pflex/erasure.proto",
             "pflex/errors.proto",
             "pflex/grace.proto",

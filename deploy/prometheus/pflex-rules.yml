@@ -31,10 +31,12 @@ groups:
           runbook: docs/runbooks/PflexDataUnreadable.md
 
       - alert: PflexCopiesDiffer
-        expr: sum by (instance, pflex_device_id) (increase(pflex_sds_scrub_found_total{pflex_fault="differ"}[1h])) > 0
+        expr: >-
+          max(pflex_cluster_finding_count{pflex_finding_code="replicas-differ"}) > 0
+          or sum(increase(pflex_sds_scrub_found_total{pflex_fault="differ"}[1h])) > 0
         labels: { severity: critical }
         annotations:
-          summary: "A scrub by device {{ $labels.pflex_device_id }} found replicas that differ"
+          summary: "Replicas differ although their checksums are valid; all are kept until you choose one"
           runbook: docs/runbooks/PflexCopiesDiffer.md
 
       - alert: PflexPoolFilling

@@ -194,6 +194,10 @@ codes! {
     DataUnreadable = "data-unreadable", "overwrite them, or restore the volume";
     /// Volumes [have lost writes](health.md#lost-data), or may have.
     DataLost = "data-lost", "check or restore the volumes, then run `pflex cluster acknowledge-loss`";
+    /// Replicas [differ](../guides/verifying-replicas.md) although their checksums are valid. All of them are kept.
+    ReplicasDiffer = "replicas-differ", "list them with `pflex volume differences`, check each server's data with `pflex volume export VOLUME FILE --replicas-of SERVER`, then run `pflex volume keep-replicas`";
+    /// Replicas that a release before 0.7.0 wrote have not been [compared](../guides/verifying-replicas.md) yet.
+    ReplicasUnverified = "replicas-unverified", "finish the upgrade, and wait for the comparison";
     /// The last scrub found unreadable blocks.
     ScrubBadBlocks = "scrub-bad-blocks", "check the disks, and scrub again";
     /// The last scrub found replicas that differ, or unreadable chunks.

@@ -84,7 +84,8 @@ pflex_common::instruments! {
 
     /// Chunks left in the current scrub pass.
     SCRUB_LEFT: UpDownCounter = "pflex.sds.scrub.left", "{chunk}", ["pflex.device.id"];
-    /// Faults found by scrubs: `unreadable` blocks on any replica, and replicas that `differ` from the primary.
+    /// Faults found by scrubs: `unreadable` blocks on any replica, and replicas that `differ` from the primary,
+    /// which are all kept.
     SCRUB_FOUND: Counter = "pflex.sds.scrub.found", "{fault}", ["pflex.device.id", "pflex.fault"];
     /// Unreadable blocks that were repaired from another replica.
     BLOCKS_REPAIRED: Counter = "pflex.sds.block.repaired", "{block}", ["pflex.device.id"];

@@ -375,6 +375,7 @@ const LASTING: &[Code] = &[
     Code::LimitReached,
     Code::PoolFull,
     Code::PoolNearlyFull,
+    Code::ReplicasDiffer,
     Code::ScrubErrors,
 ];
 

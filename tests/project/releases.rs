@@ -10,8 +10,9 @@ use std::{
 };
 
 use pflex_jepsen::nbd::NbdClient;
+use serde_json::{Value, json};
 
-use crate::kit::io::eventually;
+use crate::kit::io::{eventually, has_finding};
 
 /// The directory in which `scripts/test/released-sample.sh` created the sample clusters of earlier releases.
 const MADE_IN: &str = "/tmp/released";
@@ -112,6 +113,52 @@ fn check_coded_pool(commit: &str, port_offset: u16) {
     let pid = fs::read_to_string(sample.dir.path().join("sds1/pid")).unwrap().trim().parse().unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), rustix::process::Signal::KILL).unwrap();
     compare();
+}
+
+/// `scripts/test/released-damaged-sample.sh` says how the replicas differ.
+#[test]
+fn replicas_that_the_last_release_left_different_are_kept_read_and_chosen() {
+    let sample = Sample { home: tempfile::tempdir().unwrap(), dir: tempfile::tempdir().unwrap() };
+    unpack("c3f46c6a-damaged.tar.gz", sample.dir.path());
+    let json = |words: &str| serde_json::from_str::<Value>(&sample.expect(0, &format!("{words} -o json"))).unwrap();
+    // The first byte of the block that differs, in each chunk.
+    let image = |volume: &str, server: &str| {
+        sample.expect(0, &format!("volume export {volume} DIR/image --replicas-of {server}"));
+        let path = sample.dir.path().join("image");
+        let image = fs::read(&path).unwrap();
+        fs::remove_file(path).unwrap();
+        Vec::from_iter(image.chunks(MIB).take(16).map(|chunk| chunk[4096]))
+    };
+    sample.expect(0, "up --no-mgmt --dir DIR");
+    eventually("the replicas are compared", || {
+        (!has_finding(&json("status"), "replicas-unverified") && has_finding(&json("status"), "replicas-differ"))
+            .then_some(())
+    });
+    sample.expect(0, "down --dir DIR");
+    sample.expect(0, "up --no-mgmt --dir DIR");
+    let status = sample.expect(0, "status");
+    assert!(status.contains("volume demo: its replicas on sds1, sds2 differ in 16 of its chunks"), "{status}");
+    let differences = json("volume differences demo");
+    assert_eq!(differences[1]["ranges"], json!([{"offset": MIB + 4096, "length": 4096}]));
+    sample.expect(4, "pool set-copies default 1 --yes");
+    assert_eq!(image("demo", "sds1"), [1; 16]);
+    assert_eq!(image("demo@damaged", "sds2"), [2; 16]);
+
+    // So the first choice is for the primaries, and the second for the secondaries.
+    sample.expect(0, "sds maintenance enter sds1");
+    eventually("sds2 has all primaries", || {
+        let chunks = json("volume chunks demo --count 16");
+        chunks.as_array().unwrap().iter().all(|chunk| chunk["primary"] == "sds2/2").then_some(())
+    });
+    sample.expect(2, "volume keep-replicas demo sds2");
+    sample.expect(0, "volume keep-replicas demo sds2 --length 8MiB --yes --wait");
+    assert_eq!(json("volume differences").as_array().unwrap().len(), 8);
+    sample.expect(0, "volume keep-replicas demo sds1 --yes --wait");
+    assert!(!has_finding(&json("status"), "replicas-differ"));
+    for (volume, server) in [("demo", "sds1"), ("demo", "sds2"), ("demo@damaged", "sds1")] {
+        assert_eq!(image(volume, server), [[2; 8], [1; 8]].concat(), "{volume} on {server}");
+    }
+    assert!(sample.expect(0, "event list").contains("the replicas of server sds2 overwrite the others for 8"));
 }
 
 struct Sample {

@@ -17,8 +17,9 @@ ADMIN_ONLY = re.compile(
     r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
     r"|devices/discard|nodes/set-witness|servers/confirm-off"
 )
-# These contact an address from a request, or need several MDMs or an open alert. Only their roles are checked.
-NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)")
+# These contact an address from a request, or need several MDMs, an open alert or replicas that differ. Only their
+# roles are checked.
+NOT_PERFORMED = re.compile(r"alerts/.*|cluster/(add|replace|remove)|volumes/keep-replicas")
 
 
 class Console:

@@ -26,7 +26,10 @@ use pflex_proto::{
     auth::io_token::{KEY_SIZE, Secret},
     grpc_error_status::{self, Reason},
     ids::{DeviceId, KeyId, LogTime, PgId},
-    pb::{Beat, BeatReply, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest, liveness_client::LivenessClient},
+    pb::{
+        Beat, BeatReply, ComparisonOrder, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest,
+        liveness_client::LivenessClient,
+    },
     rpc,
 };
 use tokio::sync::mpsc;
@@ -161,6 +164,11 @@ async fn run_stream(
             let order = scrubs.iter().find(|order| order.device_id == device.own.device.0);
             let order = order.map(|order| ScrubOrder { pass: order.pass, bytes_per_second: order.bytes_per_second });
             device.try_send(Command::Scrub(order));
+            let is_own = |order: &&ComparisonOrder| {
+                (order.device_id, order.incarnation) == (device.own.device.0, device.own.incarnation.0)
+            };
+            let order = reply.comparisons.iter().find(is_own).cloned().unwrap_or_default();
+            device.try_send(Command::Compare(Box::new(order)));
             if convert_device_ids.contains(&device.own.device.0) {
                 device.try_send(Command::Convert);
             }
@@ -321,6 +329,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         unreadable_chunks: device.counters.unreadable_chunks.load(Ordering::Relaxed),
         metadata: Some(device.counters.metadata.report()),
         coded_pgs: device.counters.erasure.pgs().clone(),
+        comparisons: device.counters.comparisons().clone(),
         no_room: {
             let blocked_resync =
                 |(pg, device): (PgId, DeviceId)| CopyWithoutRoom { pg: Some(pg.into()), device_id: device.0 };

@@ -10,6 +10,7 @@ use std::{
 use pflex_admin::{mdm_read, probe};
 use pflex_common::tls_pem_files;
 use pflex_proto::{
+    data::REPLICAS_OF,
     id_in_place_of_name::by_id,
     pb::{Access, Sdc, SdcRow, Volume},
 };
@@ -50,6 +51,8 @@ pub(in crate::cli) struct Client<'a> {
     sdc: Sdc,
     address: String,
     tls: Option<TlsConnector>,
+    /// Volumes are read as this server's replicas have them.
+    pub(super) replicas_of: Option<String>,
 }
 
 impl<'a> Client<'a> {
@@ -76,7 +79,7 @@ impl<'a> Client<'a> {
             connector(&dir)
                 .map_err(|why| Failure::new(Exit::Usage, format!("TLS certificates in {}: {why}", dir.display())))
         };
-        Ok(Self { session, sdc, address, tls: args.tls_certificates.map(load).transpose()? })
+        Ok(Self { session, sdc, address, tls: args.tls_certificates.map(load).transpose()?, replicas_of: None })
     }
 
     /// Runs `work` on a snapshot, mapping it temporarily if it is not already mapped.
@@ -127,15 +130,18 @@ impl<'a> Client<'a> {
 
     async fn connect(&self, volume: &Volume, since: Option<&Volume>) -> io::Result<Disk> {
         let since = since.map(|base| by_id(base.id));
+        let export = match &self.replicas_of {
+            Some(server) => format!("{}{REPLICAS_OF}{server}", volume.name),
+            None => volume.name.clone(),
+        };
         let disk = if self.address.contains('/') {
-            Disk::open(Box::new(UnixStream::connect(&self.address).await?), None, &volume.name, since.as_deref())
-                .await?
+            Disk::open(Box::new(UnixStream::connect(&self.address).await?), None, &export, since.as_deref()).await?
         } else {
             let socket = TcpStream::connect(&self.address).await?;
             socket.set_nodelay(true)?;
             let host = self.address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
             let host = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            Disk::open(Box::new(socket), self.tls.clone().zip(Some(host)), &volume.name, since.as_deref()).await?
+            Disk::open(Box::new(socket), self.tls.clone().zip(Some(host)), &export, since.as_deref()).await?
         };
         if disk.size == volume.size_bytes && disk.description.starts_with(&format!("pflex volume {} ", volume.id)) {
             return Ok(disk);

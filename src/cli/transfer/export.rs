@@ -7,11 +7,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pflex_proto::pb::Volume;
+use pflex_admin::{mdm_read, pg::replicas};
+use pflex_proto::{
+    id_in_place_of_name::by_id,
+    pb::{ListPgsRequest, Pg, Volume},
+};
 use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
-    Format,
+    FRESH, Format,
     connect_to_sdc_nbd::{Client, ClientArgs},
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
     extent_reader::ExtentReader,
@@ -22,7 +26,11 @@ use super::{
     read_only_snapshot,
 };
 use crate::{
-    cli::help::name_completion::NameKind,
+    cli::{
+        help::name_completion::NameKind,
+        shared::id_to_name_lookup::{expect_one, list_named},
+        volume,
+    },
     error::{Exit, Failure},
     mdm_client::Session,
     progress::{Progress, Unit},
@@ -31,6 +39,7 @@ use crate::{
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {
+    /// With --replicas-of, this may also be a volume.
     #[arg(add = NameKind::Snapshots.candidates())]
     snapshot: String,
     /// The file to create; it appears only when complete. `-` is standard output. A raw image can also go to a block
@@ -43,6 +52,10 @@ pub(in crate::cli) struct Args {
     /// The format to write [default: pflex].
     #[arg(long, value_enum)]
     format: Option<Format>,
+    /// Write a raw image of what this server's replicas hold; a chunk that it lacks comes from the primary. Unmount a
+    /// volume first.
+    #[arg(long, value_name = "SERVER", conflicts_with = "since", add = NameKind::Servers.candidates())]
+    replicas_of: Option<String>,
     /// Overwrite a block device without asking for confirmation.
     #[arg(long)]
     yes: bool,
@@ -56,7 +69,11 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         return Err(Failure::new(Exit::Usage, "refusing to write an export to a terminal: it is binary volume data")
             .remedy("name a file, or use a pipe"));
     }
-    let is_raw = args.format == Some(Format::Raw);
+    if args.replicas_of.is_some() && args.format.is_some_and(|format| format != Format::Raw) {
+        return Err(Failure::new(Exit::Usage, "one server's replicas are exported only as a raw image")
+            .remedy("leave out --format"));
+    }
+    let is_raw = args.format == Some(Format::Raw) || args.replicas_of.is_some();
     if is_raw && args.since.is_some() {
         return Err(Failure::new(Exit::Usage, "a raw image cannot hold only the changes since another snapshot")
             .remedy("leave out --since or --format raw"));
@@ -69,7 +86,10 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         )
         .remedy("name a new file"));
     }
-    let snapshot = read_only_snapshot(session, &args.snapshot).await?;
+    let snapshot = match args.replicas_of {
+        Some(_) => volume::find(session, FRESH, "export", &args.snapshot).await?,
+        None => read_only_snapshot(session, &args.snapshot).await?,
+    };
     let base = match &args.since {
         Some(name) => Some(find_base_snapshot(session, &snapshot, name).await?),
         None => None,
@@ -82,10 +102,13 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
             snapshot.name
         );
     }
-    if args.format.is_none() && args.file.extension().is_some_and(|it| it == "img" || it == "raw") {
+    if !is_raw && args.format.is_none() && args.file.extension().is_some_and(|it| it == "img" || it == "raw") {
         eprintln!("warning: {} will be a pflex export; for a raw disk image give --format raw", args.file.display());
     }
-    let client = Client::choose(session, args.client).await?;
+    let mut client = Client::choose(session, args.client).await?;
+    if let Some(server) = &args.replicas_of {
+        client.replicas_of = Some(check_replicas(session, &snapshot, server).await?);
+    }
     let device = to_device.then(|| raw_export::open_device(&args.file, size_bytes, args.yes)).transpose()?;
     let failed = |error| Failure::io(format!("write {}", args.file.display()), error);
     let export = async |disk: &mut Disk| {
@@ -112,7 +135,28 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
     let incomplete = to_device.then(|| format!("{} may hold an incomplete image", args.file.display()));
     let bytes = exported.map_err(|failure| failure.add_remedy(incomplete))?;
     eprintln!("exported {} with {} of data", snapshot.name, format_size(bytes));
+    if let Some(server) = &args.replicas_of {
+        check_replicas(session, &snapshot, server).await?;
+    }
     Ok(())
+}
+
+/// Returns the server's name, and warns if the primaries must stand in for replicas that it has.
+async fn check_replicas(session: &Session, volume: &Volume, server: &str) -> Result<String, Failure> {
+    let servers = mdm_read!(session, "find the server", FRESH, Admin.list_sds(list_named(FRESH, server)))?.sds;
+    let row = expect_one(servers, "server", server)?;
+    let request = ListPgsRequest { stale: false, pool: by_id(volume.pool_id) };
+    let pgs = mdm_read!(session, "list placement groups", FRESH, Admin.list_pgs(request))?.pgs;
+    let lacks = |pg: &&Pg| {
+        let is_out = |id: &u32| pg.in_sync.iter().all(|member| member.device_id != *id);
+        replicas(pg).any(|id| is_out(&id) && row.devices.iter().any(|device| device.id == id))
+    };
+    if let count @ 1.. = pgs.iter().filter(lacks).count() {
+        eprintln!(
+            "warning: {count} replicas of server {server} are out of sync; the image has the primaries' data there"
+        );
+    }
+    Ok(row.sds.unwrap_or_default().name)
 }
 
 /// Identifies a snapshot globally: a cluster never reuses ids, and the creation time distinguishes clusters.

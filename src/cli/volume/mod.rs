@@ -2,6 +2,7 @@
 
 mod chunk_placement;
 mod delete;
+mod differences;
 mod manifest;
 mod map_and_access_limit;
 pub(super) mod move_and_flatten;
@@ -250,7 +251,8 @@ pub(super) enum Verb {
     /// Export a snapshot, or its changes since another snapshot, to a checksummed file or a raw image.
     #[command(after_help = "Examples:\n  pflex volume export db@monday monday.pfx\n  \
                             pflex volume export db@tuesday --since monday | zstd > tuesday.pfx.zst\n  \
-                            pflex volume export db@monday db.img --format raw")]
+                            pflex volume export db@monday db.img --format raw\n  \
+                            pflex volume export db db-sds1.img --replicas-of sds1")]
     Export(export::Args),
     /// Create a volume from export files or a raw image. It appears only if the import completes.
     #[command(after_help = "Examples:\n  pflex volume import db-copy monday.pfx tuesday.pfx\n  \
@@ -264,6 +266,13 @@ pub(super) enum Verb {
     /// Show the placement of a volume's chunks.
     #[command(after_help = "Example:\n  pflex volume chunks db --first 0 --count 16")]
     Chunks(chunk_placement::Args),
+    /// List the chunks whose replicas differ although their checksums are valid.
+    #[command(after_help = "Examples:\n  pflex volume differences\n  pflex volume differences db -o json")]
+    Differences(differences::ListArgs),
+    /// Resolve differences: overwrite the other replicas with those of one server. Unmount the volume first.
+    #[command(after_help = "Examples:\n  pflex volume keep-replicas db sds2 --wait\n  \
+                            pflex volume keep-replicas db sds1 --offset 64MiB --length 1MiB")]
+    KeepReplicas(differences::KeepArgs),
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
@@ -409,6 +418,8 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::RotateKey(args) => rotate_key::run(args, env, &session).await,
         Verb::Chunks(args) => chunk_placement::run(args, env, &session).await,
+        Verb::Differences(args) => differences::list(args, env, &session).await,
+        Verb::KeepReplicas(args) => differences::keep(args, env, &session).await,
     }
 }
 
@@ -489,7 +500,7 @@ fn check_size(what: &str, volume: &Volume, requested_bytes: u64) -> Result<(), F
         .remedy("choose another name, or use `pflex volume resize`"))
 }
 
-async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
+pub(super) async fn find(session: &Session, fresh: Freshness, action: &str, name: &str) -> Result<Volume, Failure> {
     let what = format!("{action} volume {name}");
     let reply = mdm_read!(session, &what, fresh, Admin.list_volumes(list_named(fresh, name)))?;
     expect_one(reply.volumes, "volume", name)

@@ -46,6 +46,7 @@ macro_rules! references {
             Body::DeleteSnapshots(it) => ($($borrow)+ it.snapshots).into_iter().map(|name| (Volume, name)).collect(),
             Body::BeginMove(it) => vec![(Volume, $($borrow)+ it.volume), (Pool, $($borrow)+ it.pool)],
             Body::AbandonMove(it) => vec![(Volume, $($borrow)+ it.volume)],
+            Body::KeepReplicas(it) => vec![(Volume, $($borrow)+ it.volume), (EntityKind::Sds, $($borrow)+ it.sds)],
             Body::UndeleteVolume(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::ThawSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],
             Body::ProtectSnapshot(it) => vec![(Volume, $($borrow)+ it.snapshot)],

@@ -74,7 +74,7 @@ impl Body {
     /// The match has no catch-all arm, so a new command does not compile until it has a version here.
     pub fn since(&self) -> u32 {
         match self {
-            Self::BeginContentChecks(_) => CONTENT_CHECKS_VERSION,
+            Self::BeginContentChecks(_) | Self::RecordComparisons(_) | Self::KeepReplicas(_) => CONTENT_CHECKS_VERSION,
             Self::SetProject(_)
             | Self::DeleteProject(_)
             | Self::AssignProject(_)

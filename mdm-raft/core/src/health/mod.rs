@@ -15,6 +15,7 @@ mod quorum;
 mod recovery;
 pub mod standbys;
 mod trees;
+mod verification;
 mod why;
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
@@ -61,6 +62,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found.extend(recovery::findings(seen.state));
     found.extend(seen.state.health().data_losses().iter().map(|loss| losses::finding(&seen, loss)));
     found.extend(components::findings(&seen));
+    found.extend(verification::findings(&seen));
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
     found.extend(fault_sets::findings(seen.state, seen.quorum));
     found.extend(networks::findings(seen.state));

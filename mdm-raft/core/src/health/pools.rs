@@ -36,7 +36,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
     }
     found.extend(too_few_pgs(state, pool, object));
     found.extend(stuck_rebuild(seen, pool, object));
-    found.extend(scrub(pool, object));
+    found.extend(scrub(state, pool, object));
     match pool.erasure {
         None => found.extend(single_point_of_failure(state, pool, object)),
         Some(_) => found.extend(erasure::findings(seen, pool, object)),
@@ -136,8 +136,12 @@ fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Optio
     Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
 }
 
-fn scrub(pool: &Pool, object: &Object) -> Option<Finding> {
-    let found = pool.scrub.as_ref()?.found;
+fn scrub(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
+    let mut found = pool.scrub.as_ref()?.found;
+    // Replicas that differ have a finding of their own, which ends with the repair. A coded pool also counts stripes.
+    if state.has_content_checks() && pool.erasure.is_none() {
+        found.mismatches = 0;
+    }
     // Bad blocks are repaired, and chunks that are still unreadable have a finding of their own.
     let (code, severity) = match (found.mismatches, found.unreadable_chunks, found.bad_blocks) {
         (0, 0, 0) => return None,

@@ -18,7 +18,7 @@ use pflex_proto::{
 use crate::{
     command::{Answer, Body, proto},
     state::{
-        DeviceReports, State,
+        DeviceReports, State, Unsettled,
         limits::MAX_TREE_VOLUMES,
         model::{Entity, Fullness, Setting, Volume, VolumeTree},
     },
@@ -67,6 +67,8 @@ pub(crate) enum Obstacle {
     NoRoom,
     #[error("the pool's usage is not counted yet")]
     Uncounted,
+    #[error("{0}")]
+    Unsettled(Unsettled),
 }
 
 /// The background flattens of one leader term.
@@ -174,7 +176,7 @@ pub fn waits_in_vain(state: &State, volumes: &[String], reports: &DeviceReports)
         let Some(load) = TreeLoad::of(state, tree) else { continue };
         match load.group(state, tree, reports) {
             Ok(_) | Err(Obstacle::Uncounted) => return None,
-            Err(Obstacle::NoRoom) => {
+            Err(Obstacle::NoRoom | Obstacle::Unsettled(_)) => {
                 let is_too_deep = |it: &&Volume| it.vtree == tree.id && tree.layers.depth(it.head) >= load.max_depth;
                 let is_chain = volumes.iter().any(is_too_deep);
                 cause = cause.max(Some(if is_chain { ErrorCause::ChainTooLong } else { ErrorCause::Unspecified }));
@@ -227,6 +229,10 @@ impl<'a> TreeLoad<'a> {
         reports: &DeviceReports,
     ) -> Result<Vec<&'a Volume>, Obstacle> {
         check_enabled(state)?;
+        let upgrade = state.verification().awaits_upgrade().then_some(Unsettled::Unverified);
+        if let Some(unsettled) = upgrade.or_else(|| state.verification().unsettled_tree(tree.id, tree.pool)) {
+            return Err(Obstacle::Unsettled(unsettled));
+        }
         if state.pool(tree.pool).is_none_or(|pool| state.capacity().pool_space(pool, reports).fullness.is_some()) {
             return Err(Obstacle::NoRoom);
         }

@@ -15,6 +15,7 @@ pub mod schedules;
 pub mod scrub;
 pub mod sessions;
 pub mod standby_keys;
+pub mod verification;
 pub mod volume_backup;
 #[allow(missing_docs, reason = "the names say it")]
 pub mod voters;

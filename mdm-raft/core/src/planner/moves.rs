@@ -107,12 +107,15 @@ impl MoveInputs {
             Some(DisplacedReplica { pg: at, from })
         });
         let colocated = colocated.collect();
+        let can_move = |pg: &Pg| {
+            pg.leaving.is_none() && !state.erasure().is_degraded(pg) && state.verification().unsettled(pg).is_none()
+        };
         Some(Self {
             pool: id,
             copies: pool.width(),
             pgs: state.pgs_of(id).map(|pg| (pg.id.index, pg.config.epoch, pg.config.primary)).collect(),
             replica_sets: state.pgs_of(id).map(|pg| pg.final_replicas().collect()).collect(),
-            can_move: state.pgs_of(id).map(|pg| pg.leaving.is_none() && !state.erasure().is_degraded(pg)).collect(),
+            can_move: state.pgs_of(id).map(can_move).collect(),
             domains: devices.iter().filter_map(|d| Some((d.id, state.sds(d.sds)?.fault_domain()))).collect(),
             candidates: targets.candidates,
             out_of_space: targets.out_of_space,

@@ -231,7 +231,10 @@ features! {
     }
     /// Content checks, and the comparison of replicas.
     Verification: verification, verification_mut {
+        owns: Difference in differences;
+        updates: Pg;
         shares: ConfigRow;
+        calls: rebuild_mut: Rebuild;
     }
     /// Volumes, their mappings and their moves.
     Volumes: volumes, volumes_mut {

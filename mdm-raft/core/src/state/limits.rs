@@ -205,3 +205,6 @@ pub const MAX_RECOVERY_POINTS: usize = 6;
 pub const MIN_RPO_MS: u64 = 15_000;
 /// The longest recovery point objective; backups serve longer ones better.
 pub const MAX_RPO_MS: u64 = 24 * 3_600_000;
+
+/// Differing chunks that are recorded: 64 GiB of data. A PG with a further one counts as unverified.
+pub const MAX_DIFFERENCES: usize = 65_536;

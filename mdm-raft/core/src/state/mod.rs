@@ -42,6 +42,7 @@ mod tag_lookup;
 mod tests;
 mod tracked_table;
 mod transfer_index;
+mod verification;
 mod volume_backup;
 mod why;
 
@@ -68,6 +69,7 @@ pub use recovery::restore_backup::{RestoreError, RestoredState};
 pub use table::{RowChange, Table};
 pub use tag::{Checksum, Tag};
 pub use tracked_table::Tracked;
+pub use verification::Unsettled;
 pub use volume_backup::JobWait;
 pub use why::{Cause, Explanation};
 
@@ -160,6 +162,7 @@ pub struct State {
     host_secrets: Tracked<model::HostSecrets>,
     shared_alerts: Tracked<model::SharedAlerts>,
     projects: Tracked<model::Project>,
+    differences: Tracked<model::Difference>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -172,7 +175,8 @@ macro_rules! each_table {
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees
             catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
-            authority_keys join_tokens backups peers replications host_secrets shared_alerts projects);
+            authority_keys join_tokens backups peers replications host_secrets shared_alerts projects
+            differences);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         let State { $($field,)* names: _, totals: _ } = $state;

@@ -31,7 +31,7 @@ use super::{
     auth::{access_control::Caller, denials::DeniedRequests, grace::Grace, login_throttle::LoginThrottle},
     convert::SoftState,
     dry_run, error,
-    health::findings::FirstSeen,
+    health::{comparisons::Comparisons, findings::FirstSeen},
     map_watch::MapFeed,
     middleware,
     nvme::GatewayReports,
@@ -102,6 +102,7 @@ struct Inner {
     grace: Grace,
     former_mdms: FormerMdms,
     first_seen: FirstSeen,
+    comparisons: Comparisons,
     restart: Shutdown,
     rollback_detector: RollbackDetector,
     denied_requests: DeniedRequests,
@@ -152,6 +153,7 @@ impl Api {
             rollback_detector,
             former_mdms: FormerMdms::default(),
             first_seen: FirstSeen::default(),
+            comparisons: Comparisons::default(),
             restart: Shutdown::new(),
             denied_requests: DeniedRequests::default(),
             server_streams: ServerStreams::default(),
@@ -311,6 +313,10 @@ impl Api {
             }
         };
         self.shutdown().run_until_cancelled(terms).await;
+    }
+
+    pub(super) fn comparisons(&self) -> &Comparisons {
+        &self.0.comparisons
     }
 
     /// Returns this MDM's current log time, the cluster clock that advances with the Raft log.

@@ -80,6 +80,7 @@ const METHODS: &[&str] = &[
     "Topology/DeleteFaultSet",
     "Topology/DiscardDevice",
     "Topology/Drain",
+    "Topology/KeepReplicas",
     "Topology/Rebalance",
     "Topology/RemoveDevice",
     "Users/DeleteKey",

@@ -100,6 +100,7 @@ pub async fn routes(api: &Api) -> Result<Routes, tonic_reflection::server::Error
     tokio::spawn(cluster::content_checks::run(api.clone()));
     tokio::spawn(recovery::former_mdms::run(api.clone()));
     tokio::spawn(health::stalls::run(api.clone()));
+    tokio::spawn(health::comparisons::run(api.clone()));
     tokio::spawn(health::events::export(api.clone()));
     tokio::spawn(volume::temporary_mappings::run(api.clone()));
     tokio::spawn(volume_backup::run(api.clone()));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pflex_mdm_core::{
-    command::{Body, proto},
+    command::{Answer, Body, proto},
     placement::{self, Candidate, Plan, ReplicaSet},
     state::{
         DeviceReports, Operation, State,
@@ -18,7 +18,7 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Api, cluster::content_checks, convert, error, volume::differences};
 
 #[tonic::async_trait]
 impl Topology for Api {
@@ -205,6 +205,22 @@ impl Topology for Api {
         let pb::StartScrubRequest { request, pool } = request.into_inner();
         self.propose_once(request, Body::StartScrub(proto::StartScrub { pool })).await?;
         Ok(Response::new(pb::StartScrubReply {}))
+    }
+
+    async fn list_differences(&self, request: Request<pb::ListDifferencesRequest>) -> Reply<pb::ListDifferencesReply> {
+        let request = request.into_inner();
+        self.read(false, |state| differences::page(state, &request)).await?.1.map(Response::new)
+    }
+
+    async fn keep_replicas(&self, request: Request<pb::KeepReplicasRequest>) -> Reply<pb::KeepReplicasReply> {
+        let pb::KeepReplicasRequest { request, volume, sds, offset_bytes, length_bytes } = request.into_inner();
+        // Even a rejected command of this version would rule out a downgrade.
+        content_checks::require(self, &format!("volume {volume}"))?;
+        let body = Body::KeepReplicas(proto::KeepReplicas { volume, sds, offset_bytes, length_bytes });
+        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+            return Err(error::unexpected_result());
+        };
+        Ok(Response::new(pb::KeepReplicasReply { chunks: done.id }))
     }
 }
 

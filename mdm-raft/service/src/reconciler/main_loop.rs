@@ -214,6 +214,10 @@ impl Reconciler {
     }
 
     async fn start_moves(&self, balancer: &mut primary_balance::BalancerState) {
+        // A move drops a replica, which must be compared first. Only with content checks can the state record that.
+        if !self.read(|state, _| state.has_content_checks()) {
+            return;
+        }
         let pools = self.read(|state, now| MoveInputs::all(state, balancer, now));
         let mut bodies = Vec::new();
         for ((body, is_balanced), inputs) in plan(pools, |inputs| (inputs.command(), inputs)).await {

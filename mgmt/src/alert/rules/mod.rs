@@ -126,7 +126,7 @@ fn rule_of(reason: &Reason) -> Option<(Rule, Severity)> {
         Some(Code::PoolFull) => (Rule::NoRoom, Severity::Critical),
         Some(Code::RebuildStuck) => (Rule::Rebuild, Severity::Warning),
         Some(Code::ScrubBadBlocks) => (Rule::Scrub, Severity::Warning),
-        Some(Code::ScrubErrors) => (Rule::Scrub, Severity::Critical),
+        Some(Code::ScrubErrors | Code::ReplicasDiffer) => (Rule::Scrub, Severity::Critical),
         Some(Code::ClockSkew) => (Rule::Clock, Severity::Warning),
         Some(Code::ScheduleFailing) => (Rule::Schedule, Severity::Warning),
         // It is settled within seconds.

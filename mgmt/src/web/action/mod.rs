@@ -3,6 +3,7 @@
 
 mod admin;
 mod definition;
+mod differences;
 mod error;
 mod execute;
 mod field;
@@ -43,6 +44,7 @@ const TABLES: &[&[Action]] = &[
     snapshots::ACTIONS,
     volumes::ACTIONS,
     moves::ACTIONS,
+    differences::ACTIONS,
     schedules::ACTIONS,
     operations::ACTIONS,
     nvme::ACTIONS,

@@ -29,7 +29,7 @@ use crate::{
 pub(super) const LIST: FormLocation = FormLocation::List(List::Volumes);
 pub(super) const PAGE: FormLocation = FormLocation::Object(List::Volumes);
 pub(super) const VOLUME: Field = field("volume", "Volume", FieldKind::Object);
-const CONFIRM: Field = field("again", "Type its name", FieldKind::ConfirmName);
+pub(super) const CONFIRM: Field = field("again", "Type its name", FieldKind::ConfirmName);
 
 pub(super) const ACTIONS: &[Action] = &[
     Action::new(

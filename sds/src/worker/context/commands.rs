@@ -54,6 +54,8 @@ pub(crate) enum Command {
     Memory(MemoryBudget),
     /// The scrub pass that this device should run; `None` if no pass is running.
     Scrub(Option<ScrubOrder>),
+    /// The replicas that this device should compare beside that pass.
+    Compare(Box<pflex_proto::pb::ComparisonOrder>),
     /// Makes the device self-contained. The MDM repeats it until the conversion has started.
     Convert,
     /// Grows the device to at most `limit` bytes. The answer is its capacity in units.

@@ -133,6 +133,8 @@ pub(crate) struct DeviceCounters {
     unreadable_examples: Mutex<Vec<ChunkId>>,
     /// The PGs whose primary is here, and that answer nothing.
     stalled_pgs: Mutex<Vec<StalledPg>>,
+    /// The results of comparisons that the leader has not recorded yet.
+    comparisons: Mutex<Vec<pflex_proto::pb::Comparison>>,
     /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
     /// earlier have been answered (safety rule S20).
     pub(crate) confirmed: AtomicU64,
@@ -223,6 +225,10 @@ impl DeviceCounters {
 
     pub(crate) fn unreadable_examples(&self) -> MutexGuard<'_, Vec<ChunkId>> {
         self.unreadable_examples.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn comparisons(&self) -> MutexGuard<'_, Vec<pflex_proto::pb::Comparison>> {
+        self.comparisons.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn stalled_pgs(&self) -> MutexGuard<'_, Vec<StalledPg>> {

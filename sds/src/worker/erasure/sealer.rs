@@ -28,7 +28,10 @@ use crate::{
             space::{Outlook, PoolSpace},
         },
         pg::{coding::coded_event, table::PgTable},
-        scrub::lost_stripes::LostStripes,
+        scrub::{
+            lost_stripes::LostStripes,
+            seal_gate::{SealPermit, SealPermits},
+        },
     },
 };
 
@@ -48,6 +51,7 @@ pub(crate) struct SealContext<'a> {
     pub(crate) requests: &'a mut Requests,
     pub(crate) space: &'a PoolSpace,
     pub(crate) lost: &'a LostStripes,
+    pub(crate) permits: SealPermits<'a>,
     pub(crate) policy: SealPolicy,
 }
 
@@ -153,11 +157,21 @@ impl Sealer {
             if let Some(seal) = self.ready.pop_front() {
                 self.start(cx, seal);
             } else if let Some(repair) = self.next_repair(cx.store) {
-                self.plan(cx, repair.0.chunk(), Some(repair));
+                // A repair restores redundancy, so it waits for no comparison.
+                if !cx.permits.differs(repair.0.chunk()) {
+                    self.plan(cx, repair.0.chunk(), Some(repair));
+                }
+            } else if let Some((chunk, epoch)) = cx.permits.next_equal(|chunk| cx.store.read_ahead(chunk)) {
+                self.plan(cx, chunk, None);
+                self.ready.retain(|seal| seal.epoch == epoch);
+            } else if cx.permits.is_full() {
+                return;
             } else if let Some(chunk) = self.stacks.pop_front_if(|chunk| cx.store.read_ahead(*chunk)) {
                 self.plan(cx, chunk, None);
+                self.await_permit(cx);
             } else if self.stacks.is_empty() && std::mem::take(&mut may_step) {
-                self.stacks = self.walk.step(cx.env.time(), cx.store, (cx.policy, cx.space), !self.running.is_empty());
+                let is_sealing = !self.running.is_empty() || cx.permits.is_busy();
+                self.stacks = self.walk.step(cx.env.time(), cx.store, (cx.policy, cx.space), is_sealing);
             } else {
                 self.stacks.iter().take(MAX_SEALS).for_each(|chunk| _ = cx.store.read_ahead(*chunk));
                 self.has_work = self.stacks.is_empty() && self.walk.has_steps();
@@ -253,6 +267,21 @@ impl Sealer {
             }));
         }
         self.futile_rows += u32::from(self.ready.is_empty());
+    }
+
+    /// Withdraws the seals that were just planned unless their chunk's replicas are known to be equal.
+    fn await_permit(&mut self, cx: &mut SealContext<'_>) {
+        let Some(seal) = self.ready.front() else { return };
+        match cx.permits.request(cx.env, cx.store, cx.pgs, seal.pg, seal.chunk) {
+            SealPermit::Granted => return,
+            SealPermit::Comparing => {}
+            SealPermit::Refused => self.futile_rows += 1,
+        }
+        if self.ready.iter().any(|seal| seal.reason == SealReason::Space) {
+            self.walk.on_tried();
+        }
+        self.ready.clear();
+        self.walk.repeat();
     }
 
     fn start(&mut self, cx: &mut SealContext<'_>, seal: Seal) {

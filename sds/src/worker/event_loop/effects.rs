@@ -91,7 +91,7 @@ impl Worker {
             }
             Effect::Scrubbed { chunk, outcome } => {
                 self.scrub.on_checked(&self.env, &self.store, pg, chunk, outcome);
-                if matches!(outcome, replication::ScrubOutcome::Checked(_)) {
+                if matches!(outcome, replication::ScrubOutcome::Checked(_) | replication::ScrubOutcome::Suspect) {
                     self.scrub.start_next(&self.env, self.store.narrow(), &mut self.pgs, &self.split);
                 }
             }

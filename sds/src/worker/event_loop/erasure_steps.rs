@@ -131,7 +131,7 @@ impl Worker {
         let cx = SpaceContext { env, store, pgs, links, resync, pending: requests.pending(), scheme: policy.scheme };
         let reports = erasure.space.tick(&cx, erasure.sealer.outlook());
         erasure.sealer.tick(env, pgs, &erasure.space);
-        erasure.audits.tick(env, pgs, &erasure.space, scrub.current().map(|(_, rate)| rate));
+        erasure.audits.tick(env, pgs, &erasure.space, scrub.shard_rate());
         reports
     }
 
@@ -146,7 +146,9 @@ impl Worker {
         // Seals would only add to the wait for journal space, or for a PG split.
         if split.allows_background_work(store) {
             let (space, lost) = (&erasure.space, &scrub.lost);
-            erasure.sealer.advance(&mut SealContext { env, store: store.narrow(), pgs, requests, space, lost, policy });
+            let permits = scrub.comparisons.seal_permits();
+            let store = store.narrow();
+            erasure.sealer.advance(&mut SealContext { env, store, pgs, requests, space, lost, permits, policy });
         }
         erasure.space.take_retry()
     }

@@ -239,6 +239,7 @@ impl Worker {
             Command::TreesInForce(reported) => self.merger.set_reported_revisions(reported),
             Command::Memory(budget) => self.store.set_memory_budget(budget),
             Command::Scrub(order) => self.scrub.set_order(order),
+            Command::Compare(order) => self.scrub.comparisons.set_order(&self.env, *order),
             // Heartbeats report why a conversion cannot start.
             Command::Convert => drop(self.store.start_conversion()),
             Command::Grow { limit, done } => {

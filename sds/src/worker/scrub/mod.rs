@@ -4,10 +4,16 @@
 //! follows the pacer, and slows down while a resync is running, but never stops. Progress is kept in memory
 //! only, so a PG whose primary changes is scrubbed again. The replication core does the comparing and repairing
 //! (`replication::scrub`). A coded PG's shards are verified after its chunks, by an audit.
+//!
+//! The other comparisons of replicas (`comparisons`) take turns with the pass.
 
+mod comparisons;
 mod cursor;
 pub(super) mod damage_report;
+mod differences;
 pub(super) mod lost_stripes;
+pub(super) mod seal_gate;
+mod verification;
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,11 +23,11 @@ use std::{
 
 use pflex_erasure::MAX_DAMAGED_TREES;
 use pflex_proto::{
-    ids::{ChunkId, PgId},
+    ids::{ChunkId, DeviceId, PgId},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
-use self::{cursor::ScrubCursor, lost_stripes::LostStripes};
+use self::{comparisons::Comparisons, cursor::ScrubCursor, differences::ChunkState, lost_stripes::LostStripes};
 use super::{
     context::{commands::ScrubOrder, env::Env},
     pg::{
@@ -31,7 +37,7 @@ use super::{
     },
 };
 use crate::{
-    replication::{Event, ScrubOutcome, Time, erasure::CodedEvent, limits::TICK},
+    replication::{Event, ScrubFindings, ScrubOutcome, Time, erasure::CodedEvent, limits::TICK},
     store::{PoolPgCount, Store, parent_pg, views::Reads},
 };
 
@@ -69,7 +75,25 @@ struct ChunkCheck {
     chunk: ChunkId,
     tries: u32,
     confirmed: bool,
+    purpose: Purpose,
+    /// When the check started, and the chunk's state then.
     since: Time,
+    state: ChunkState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Purpose {
+    Pass,
+    Verification,
+    /// The replicas are known to differ. That of this device overwrites the others.
+    Recheck(Option<DeviceId>),
+    Seal,
+}
+
+impl ChunkCheck {
+    fn new(pg: PgId, chunk: ChunkId, purpose: Purpose) -> Self {
+        Self { pg, chunk, tries: 0, confirmed: false, purpose, since: Time(0), state: ChunkState::default() }
+    }
 }
 
 /// The scrub progress of one device.
@@ -92,6 +116,9 @@ pub(super) struct ScrubScheduler {
     mismatches: u64,
     unreadable: BTreeMap<ChunkId, PgId>,
     pub(super) lost: LostStripes,
+    pub(super) comparisons: Comparisons,
+    /// Which source of checks was asked last.
+    turn: u8,
     last_recheck_at: Time,
     last_rechecked: Option<ChunkId>,
 }
@@ -137,14 +164,15 @@ impl ScrubScheduler {
         self.unreadable.remove(&chunk);
     }
 
-    /// Returns the PG that is being scrubbed, and the rate limit.
-    pub(super) fn current(&self) -> Option<(PgId, u64)> {
-        Some((self.current.as_ref()?.pg(), self.order?.bytes_per_second))
+    /// Returns the rate limit of the verification or the pass that may be reading shards.
+    pub(super) fn shard_rate(&self) -> Option<u64> {
+        let pass = self.current.as_ref().and(self.order).map(|order| order.bytes_per_second);
+        self.comparisons.verification.verifies_shards().then_some(self.comparisons.bytes_per_second).or(pass)
     }
 
     /// Counts a bad shard as one bad block, if its PG is being scrubbed.
     pub(super) fn record_bad_shard(&mut self, env: &Env, pg: PgId) {
-        if self.current().is_some_and(|(scrubbed, _)| scrubbed == pg) || self.deferred.contains(&pg) {
+        if self.current.as_ref().is_some_and(|cursor| cursor.pg() == pg) || self.deferred.contains(&pg) {
             self.bad_blocks += 1;
             env.counters.scrub_bad_blocks.fetch_add(1, Ordering::Relaxed);
         }
@@ -167,7 +195,7 @@ impl ScrubScheduler {
         let next = next.or_else(|| self.unreadable.first_key_value()).map(|(chunk, pg)| (*chunk, *pg));
         if let Some((chunk, pg)) = next.filter(|_| self.retries.is_empty()) {
             self.last_rechecked = Some(chunk);
-            self.retries.push_back((ChunkCheck { pg, chunk, tries: 0, confirmed: false, since: now }, now));
+            self.retries.push_back((ChunkCheck::new(pg, chunk, Purpose::Pass), now));
         }
     }
 
@@ -175,7 +203,8 @@ impl ScrubScheduler {
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
             let (unreadable, lost) = (std::mem::take(&mut self.unreadable), std::mem::take(&mut self.lost));
-            *self = Self { unreadable, lost, in_flight: self.in_flight, ..Self::default() };
+            let comparisons = std::mem::take(&mut self.comparisons);
+            *self = Self { unreadable, lost, comparisons, in_flight: self.in_flight, ..Self::default() };
         }
         self.order = order;
     }
@@ -198,17 +227,18 @@ impl ScrubScheduler {
     fn remaining_chunks(&self) -> usize {
         self.current.as_ref().map_or(0, ScrubCursor::remaining)
             + self.retries.len()
-            + usize::from(self.in_flight.is_some())
+            + usize::from(self.in_flight.is_some_and(|check| check.purpose == Purpose::Pass))
     }
 
     /// Returns the next chunk to scrub: one whose retry is due, or else the next of the current PG.
     fn next_check(&mut self, store: &mut Reads, now: Time) -> Option<ChunkCheck> {
         if let Some(position) = self.retries.iter().position(|(_, at)| *at <= now) {
-            return self.retries.remove(position).map(|(check, _)| ChunkCheck { since: now, ..check });
+            return self.retries.remove(position).map(|(check, _)| check);
         }
-        let cursor = self.current.as_mut()?;
+        // The chunk may need a retry, for example to confirm a difference.
+        let cursor = self.current.as_mut().filter(|_| self.retries.len() < MAX_QUEUED_RETRIES)?;
         let chunk = cursor.next(store)?;
-        Some(ChunkCheck { pg: cursor.pg(), chunk, tries: 0, confirmed: false, since: now })
+        Some(ChunkCheck::new(cursor.pg(), chunk, Purpose::Pass))
     }
 
     fn queue_retry(&mut self, check: ChunkCheck, at: Time) {
@@ -220,9 +250,10 @@ impl ScrubScheduler {
     /// Advances the scrub on every timer tick.
     pub(super) fn tick(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable, split: &PgSplit) {
         let now = env.time();
-        if self.in_flight.is_some_and(|check| now.since(check.since) > CHUNK_TIMEOUT) {
-            self.in_flight = None;
+        if let Some(check) = self.in_flight.take_if(|check| now.since(check.since) > CHUNK_TIMEOUT) {
+            self.comparisons.on_checked(env, check, Some(ScrubOutcome::Interrupted));
         }
+        self.comparisons.tick(pgs);
         self.queue_recheck(now);
         self.finish_deferred(pgs);
         self.pace.started_in_tick = 0;
@@ -233,25 +264,50 @@ impl ScrubScheduler {
     /// Starts scrubbing the next chunk if one is due. Also called when a chunk has been checked, so that the tick does
     /// not limit the rate.
     pub(super) fn start_next(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable, split: &PgSplit) {
-        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() || env.pacer.is_paused() {
+        if self.in_flight.is_some() || store.poison().is_some() || split.is_paused() {
             return;
         }
+        if self.comparisons.differences.room() == 0 {
+            return;
+        }
+        for _ in 0..3 {
+            self.turn = (self.turn + 1) % 3;
+            let picked = match self.turn {
+                // The sealer has its own pace, and space may be short.
+                0 => self.comparisons.seal_gate.next(),
+                _ if env.pacer.is_paused() => None,
+                1 => self.next_ordered(env, store, pgs),
+                _ => self.next_of_pass(env, store, pgs),
+            };
+            let Some(check @ ChunkCheck { pg, chunk, confirmed, .. }) = picked else { continue };
+            let state = ChunkState::of(env, store, pgs, pg, chunk);
+            self.in_flight = Some(ChunkCheck { since: env.time(), state, ..check });
+            let keep = if let Purpose::Recheck(keep) = check.purpose { keep } else { None };
+            return pgs.push(pg, Event::Scrub { chunk, confirmed, keep });
+        }
+    }
+
+    /// A resync does not slow these down: a drain waits for them.
+    fn next_ordered(&mut self, env: &Env, store: &mut Reads, pgs: &PgTable) -> Option<ChunkCheck> {
+        let comparisons = &mut self.comparisons;
+        let due = comparisons.pace.due(env.time(), Duration::ZERO)?;
+        let check = comparisons.next(env, store, pgs, env.time())?;
+        comparisons.pace.record_start(due, bytes_of(store, check.chunk), comparisons.bytes_per_second);
+        Some(check)
+    }
+
+    fn next_of_pass(&mut self, env: &Env, store: &mut Reads, pgs: &mut PgTable) -> Option<ChunkCheck> {
         let now = env.time();
         let interval = if is_resyncing(env) { busy_interval(store.stats().chunks) } else { Duration::ZERO };
-        let Some(due) = self.pace.due(now, interval) else { return };
+        let due = self.pace.due(now, interval)?;
         if self.order.is_some() {
             self.choose_pg(env, store, pgs);
         }
         // Skip the recheck of a suspected mismatch if the volume has been deleted.
-        let picked = self.next_check(store, now);
-        let Some(check) = picked.filter(|check| !check.confirmed || is_in_use(env, check.chunk)) else { return };
-        let ChunkCheck { pg, chunk, confirmed, .. } = check;
-        let blocks = store.summary(chunk).map_or(0, |summary| u64::from(summary.usage().local_blocks));
-        let unit = if store.has_unit(chunk) { u64::from(CHUNK_SIZE) } else { 0 };
-        let bytes = (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit);
-        self.pace.record_start(due, bytes, self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second));
-        self.in_flight = Some(check);
-        pgs.push(pg, Event::Scrub { chunk, confirmed, keep: None });
+        let check = self.next_check(store, now).filter(|check| !check.confirmed || is_in_use(env, check.chunk))?;
+        let bytes_per_second = self.order.map_or(RECHECK_BYTES_PER_SECOND, |order| order.bytes_per_second);
+        self.pace.record_start(due, bytes_of(store, check.chunk), bytes_per_second);
+        Some(check)
     }
 
     /// Selects the next PG once the current one is finished. If a PG's primary moves in mid-scrub, the new primary
@@ -323,13 +379,19 @@ impl ScrubScheduler {
 
     pub(super) fn on_checked(&mut self, env: &Env, store: &Store, pg: PgId, chunk: ChunkId, outcome: ScrubOutcome) {
         let Some(check) = self.in_flight.take_if(|check| (check.pg, check.chunk) == (pg, chunk)) else { return };
-        let now = env.time();
-        let again = ChunkCheck { tries: check.tries + 1, ..check };
         // The chunk was deleted with its volume while it was being scrubbed.
         if store.chunk(chunk).is_none() {
             self.mark_readable(chunk);
-            return;
+            return self.comparisons.on_checked(env, check, None);
         }
+        if let ScrubOutcome::Checked(found) = outcome {
+            self.record_findings(env, &check, &found);
+        }
+        if check.purpose != Purpose::Pass {
+            return self.comparisons.on_checked(env, check, Some(outcome));
+        }
+        let now = env.time();
+        let again = ChunkCheck { tries: check.tries + 1, ..check };
         match outcome {
             ScrubOutcome::Busy => self.queue_retry(again, now.plus(RETRY_DELAY)),
             ScrubOutcome::Suspect if !is_in_use(env, chunk) => {}
@@ -345,26 +407,33 @@ impl ScrubScheduler {
             ScrubOutcome::Interrupted => self.queue_retry(again, now.plus(RECHECK_DELAY)),
             ScrubOutcome::Checked(found) => {
                 self.checked += 1;
-                if found.bad_on_primary == 0 {
-                    self.unreadable.remove(&chunk);
-                }
-                let bad = found.bad_on_primary + found.bad_on_secondaries;
-                self.bad_blocks += bad as u64;
                 self.mismatches += found.differing as u64;
-                if bad > 0 {
-                    tracing::warn!(
-                        %pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary,
-                        bad_elsewhere = found.bad_on_secondaries,
-                        "scrub found unreadable blocks"
-                    );
-                    env.counters.scrub_bad_blocks.fetch_add(bad as u64, Ordering::Relaxed);
-                }
-                if found.differing > 0 {
-                    tracing::error!(%pg, device = %env.own.device, %chunk, copies = found.differing, "critical: scrub found replicas with different data for the same version; overwrote them \
-                         with the primary's data");
-                    env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
-                }
             }
+        }
+    }
+
+    fn record_findings(&mut self, env: &Env, check: &ChunkCheck, found: &ScrubFindings) {
+        let ChunkCheck { pg, chunk, .. } = *check;
+        if found.bad_on_primary == 0 {
+            self.unreadable.remove(&chunk);
+        }
+        let bad = (found.bad_on_primary + found.bad_on_secondaries) as u64;
+        if bad > 0 {
+            tracing::warn!(
+                %pg, device = %env.own.device, %chunk, bad_here = found.bad_on_primary,
+                bad_elsewhere = found.bad_on_secondaries,
+                "scrub found unreadable blocks"
+            );
+            self.bad_blocks += bad;
+            env.counters.scrub_bad_blocks.fetch_add(bad, Ordering::Relaxed);
+        }
+        if self.comparisons.differences.record(env, check, found) && is_in_use(env, chunk) {
+            tracing::error!(
+                %pg, device = %env.own.device, %chunk, copies = found.differing,
+                "critical: scrub found replicas with different data for the same version; all are kept, see `pflex \
+                 volume differences`"
+            );
+            env.counters.scrub_mismatches.fetch_add(found.differing as u64, Ordering::Relaxed);
         }
     }
 
@@ -384,8 +453,10 @@ impl ScrubScheduler {
         let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg_config::PgConfig>)| {
             config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
         };
-        let done = pass > 0 && self.remaining_chunks() == 0 && !map.pgs.iter().any(open);
+        let unrecorded = self.comparisons.differences.unrecorded();
+        let done = pass > 0 && self.remaining_chunks() == 0 && unrecorded.is_empty() && !map.pgs.iter().any(open);
         let counters = &env.counters;
+        *counters.comparisons() = unrecorded.iter().cloned().collect();
         let mut tree = None;
         let unreadable: BTreeSet<ChunkId> = self.unreadable.keys().copied().chain(self.lost.chunks()).collect();
         let examples = unreadable.iter().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
@@ -400,6 +471,13 @@ impl ScrubScheduler {
         counters.scrub_done.store(done, Ordering::Relaxed);
         counters.scrub_pass.store(pass, Ordering::Release);
     }
+}
+
+/// Returns what a chunk's check counts as towards the rate limit.
+fn bytes_of(store: &Store, chunk: ChunkId) -> u64 {
+    let blocks = store.summary(chunk).map_or(0, |summary| u64::from(summary.usage().local_blocks));
+    let unit = if store.has_unit(chunk) { u64::from(CHUNK_SIZE) } else { 0 };
+    (blocks.max(1) * u64::from(BLOCK_SIZE)).max(unit)
 }
 
 /// Returns the time between chunks on a busy device that stores `chunks` of them.
@@ -426,143 +504,4 @@ fn is_in_use(env: &Env, chunk: ChunkId) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use pflex_proto::ids::{ChunkIndex, Epoch, Sequence, Version, VtreeId};
-
-    use super::*;
-    use crate::{
-        checksummed_payload::Payload,
-        replication::{self, Effect, EffectTicket, Extent, LayerBlock, Round, WriteKind},
-        store::Geometry,
-        worker::{event_loop::Worker, scrub::ScrubScheduler, testing},
-    };
-
-    fn chunk(n: u64) -> ChunkId {
-        ChunkId { index: ChunkIndex(n), ..ChunkId::default() }
-    }
-
-    async fn next_check(scrub: &mut ScrubScheduler, store: &mut Store, now: Time) -> Option<ChunkCheck> {
-        while (0..2).any(|n| store.is_loading(chunk(n))) {
-            store.durable().await.unwrap();
-        }
-        scrub.next_check(store.narrow(), now)
-    }
-
-    /// Returns how many chunks start in 100 s, if each is checked at once.
-    fn started_in_100_s(mib_per_second: u64, interval: Duration) -> u32 {
-        let (mut pace, mut started) = (Pace::default(), 0);
-        for tick in 1..=2000 {
-            pace.started_in_tick = 0;
-            while let Some(due) = pace.due(Time(0).plus(TICK * tick), interval) {
-                pace.record_start(due, CHUNK_SIZE.into(), mib_per_second << 20);
-                started += 1;
-            }
-        }
-        started
-    }
-
-    #[test]
-    fn the_pace_follows_the_rate_limit_and_a_large_busy_device_finishes_within_a_week() {
-        assert_eq!(started_in_100_s(8, Duration::ZERO), 801);
-        assert_eq!(started_in_100_s(200, Duration::ZERO), 20_001);
-        assert_eq!(started_in_100_s(0, Duration::ZERO), 2000 * MAX_CHUNKS_PER_TICK);
-        assert_eq!(started_in_100_s(200, busy_interval(1000)), 50);
-        let chunks = 16 << 20;
-        assert!(u64::from(started_in_100_s(200, busy_interval(chunks))) * 7 * 864 > chunks);
-        assert!(started_in_100_s(8, busy_interval(chunks)) <= 801, "the rate limit still applies");
-    }
-
-    #[test]
-    fn the_unreadable_chunks_of_a_deleted_volume_are_reported_no_longer() {
-        let mut device = testing::paged_device::PagedDevice::new(16);
-        let (deleted, kept) = (device.create(), device.create());
-        for volume in [deleted, kept] {
-            let pg = PgId { pool: testing::paged_device::POOL, ..PgId::default() };
-            device.worker.scrub.mark_unreadable(pg, ChunkId { vtree: VtreeId(volume.0), ..chunk(0) });
-        }
-        for expected in [2, 1] {
-            device.publish();
-            let Worker { scrub, env, store, .. } = &mut device.worker;
-            Arc::make_mut(&mut env.map).last_volume = Some(kept);
-            scrub.publish(env, store);
-            assert_eq!(env.counters.unreadable_chunks.load(Ordering::Relaxed), expected);
-            device.volumes.remove(&deleted);
-        }
-    }
-
-    #[tokio::test]
-    async fn a_pass_checks_each_chunk_once_and_retries_those_being_written() {
-        let (mut worker, _reports) = testing::many_chunks::worker_with_chunks(1, 2).await;
-        let store = &mut worker.store;
-        let mut scrub = ScrubScheduler::default();
-        let order = ScrubOrder { pass: 1, bytes_per_second: 0 };
-        scrub.set_order(Some(order));
-        scrub.current = Some(ScrubCursor::new(store.narrow(), PgId::default()));
-        let first = next_check(&mut scrub, store, Time(0)).await.unwrap();
-        assert_eq!((first.chunk, first.confirmed), (chunk(0), false));
-        scrub.queue_retry(ChunkCheck { confirmed: true, ..first }, Time(100));
-        assert_eq!(next_check(&mut scrub, store, Time(1)).await.unwrap().chunk, chunk(1), "the other chunks continue");
-        assert_eq!(
-            (next_check(&mut scrub, store, Time(99)).await.map(|asked| asked.chunk), scrub.remaining_chunks()),
-            (None, 1)
-        );
-        let again = next_check(&mut scrub, store, Time(100)).await.unwrap();
-        assert_eq!((again.chunk, again.confirmed), (chunk(0), true));
-        scrub.queue_retry(ChunkCheck { tries: MAX_TRIES, ..again }, Time(200));
-        assert_eq!(scrub.remaining_chunks(), 0, "retries are bounded");
-        scrub.done.insert(PgId::default());
-        scrub.set_order(Some(ScrubOrder { bytes_per_second: 5, ..order }));
-        assert!(!scrub.done.is_empty(), "a new rate does not restart the pass");
-        scrub.set_order(Some(ScrubOrder { pass: 2, ..order }));
-        assert!(scrub.done.is_empty());
-    }
-
-    /// Uses one fully written chunk whose block 5 is corrupt on disk.
-    #[tokio::test]
-    async fn every_block_is_read_and_corrupt_ones_are_reported() {
-        let verify = async {
-            let (device, meta) = testing::disk();
-            let (config, _reports) = testing::config(device.clone(), &meta);
-            let (_commands, commands) = tokio::sync::mpsc::channel(1);
-            let mut worker = Worker::new(config, Arc::default(), commands);
-            let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
-            worker.read_completions = sender;
-            let (pg, round, version) = (PgId::default(), Round(3), Version { epoch: Epoch(1), sequence: Sequence(1) });
-            worker.pgs.get_or_create(worker.links.connected(), pg);
-            let write = replication::OrderedWrite {
-                version,
-                chunk: chunk(0),
-                layer: Default::default(),
-                extent: Extent::CHUNK,
-                kind: WriteKind::Data(Payload::computed(vec![7; CHUNK_SIZE as usize].into())),
-                reservation: None,
-                client: replication::ClientKey { sdc: Default::default(), volume: Default::default() },
-                operation: Default::default(),
-                low_water: Default::default(),
-                trace: None,
-            };
-            let ticket = EffectTicket(1);
-            worker.execute(pg, Effect::Apply { ticket, write, view: None, watermark: Sequence(0) });
-            let durable = worker.store.durable().await;
-            worker.on_durable(durable);
-            for bad in [&[][..], &[LayerBlock::in_base_layer(5)]] {
-                worker.pgs.events_mut().clear();
-                worker.execute(pg, Effect::Verify { round, chunk: chunk(0), tree: None, from: Default::default() });
-                while worker.pgs.events().is_empty() {
-                    let fetched = fetched.recv().await.unwrap();
-                    worker.disk_reader().on_completion(fetched);
-                }
-                let (_, Event::Verified { verified, .. }) = &worker.pgs.events()[0] else {
-                    panic!("{:?}", worker.pgs.events())
-                };
-                assert_eq!((verified.version, verified.bad.as_slice()), (Some(version), bad));
-                assert_eq!(verified.digests.blocks.len(), 256);
-                let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
-                (0..16).for_each(|unit| device.corrupt(geometry.unit_offset(unit) + 5 * 4096 + 17));
-            }
-        };
-        tokio::task::LocalSet::new().run_until(verify).await;
-    }
-}
+mod tests;

@@ -147,6 +147,7 @@ impl State {
         self.nvme_mut().follow_nvme();
         self.snapshots_mut().update_barriers(revision);
         self.health_mut().extend_losses_to_clones();
+        self.verification_mut().update_differences();
         self.refresh_totals();
         self.rebuild_mut().update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });
     }
@@ -250,6 +251,8 @@ impl State {
             Body::StartScrub(start) => self.health_mut().start_scrub(context, start),
             Body::EndScrub(end) => self.health_mut().end_scrub(context, end),
             Body::BeginContentChecks(_) => self.verification_mut().begin_content_checks(),
+            Body::RecordComparisons(record) => self.verification_mut().record_comparisons(record),
+            Body::KeepReplicas(keep) => self.verification_mut().keep_replicas(keep),
             Body::FreezePg(freeze) => self.pgs_mut().freeze_pg(context, freeze),
             Body::PromotePg(promote) => self.pgs_mut().promote_pg(promote),
             Body::UnfreezePg(unfreeze) => self.pgs_mut().unfreeze_pg(unfreeze),

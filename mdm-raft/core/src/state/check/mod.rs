@@ -52,6 +52,7 @@ impl feature::Invariants {
         self.check_properties()?;
         self.check_backups()?;
         self.check_replications()?;
+        self.verification().check_differences()?;
         let sums = PoolTotals::compute(self);
         hold!(self.totals.missing == sums.missing, "the missing replica counts differ from the PGs");
         self.rebuild().check_jobs()?;

@@ -61,6 +61,7 @@ impl feature::Invariants {
                     coding: now.coding.clone().map(|coding| crate::state::model::Coding { former, ..coding }),
                     fallbacks: before.fallbacks.clone(),
                     lost_unflushed: before.lost_unflushed.clone(),
+                    verification: before.verification,
                     ..now.clone()
                 } == *before;
                 let devices = |pg: &Pg| pg.fallbacks.iter().map(|member| member.device).collect::<Vec<_>>();

@@ -33,6 +33,7 @@ pub use health::{
     FAILURE_WINDOWS_MS, FailureHistory, Health, MAX_FAILURES_KEPT, Status, UnreachableServer, describe_clock_skew,
     metric_history::{ClusterMetrics, HeartbeatLog, Heartbeats},
     scrub::{DeviceFaults, PoolScrub, ScrubFindings},
+    verification::{Difference, PgVerification},
 };
 pub use pflex_proto::pb::{Project, SharedAlerts};
 pub use pg::{Coding, Pg, ServingSet};

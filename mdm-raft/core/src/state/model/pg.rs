@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_erasure::Scheme;
 use pflex_proto::ids::{DeviceId, Epoch, Member, PgId, Revision, VolatilityId};
 
+use super::PgVerification;
+
 /// The configuration of a placement group (PG): its primary and in-sync set. Changes only by compare-and-set on the
 /// epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -75,4 +77,6 @@ pub struct Pg {
     pub lost_unflushed: BTreeSet<DeviceId>,
     /// Set in a coded pool.
     pub coding: Option<Coding>,
+    /// No part of the configuration, so it changes without a new epoch.
+    pub verification: PgVerification,
 }

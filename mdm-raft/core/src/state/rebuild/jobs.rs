@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use std::collections::BTreeSet;
+
 use pflex_base::display::format_ms;
 use pflex_proto::ids::{DeviceId, LogTime, PgId, PoolId};
 
@@ -73,7 +75,9 @@ impl feature::Rebuild {
             JobKind::Drain => self.drain_waits_for(job.pool, &self.replica_targets(job.pool, now)),
             JobKind::Rebalance => self.balance_waits_for(job.pool, now),
         };
-        self.describe_pause(job.pool).into_iter().chain(waits).collect()
+        let upgrade = "unverified replicas stay where they are until all MDMs and servers run 0.7.0 or later";
+        let upgrade = self.verification().awaits_upgrade().then(|| upgrade.to_owned());
+        self.describe_pause(job.pool).into_iter().chain(upgrade).chain(waits).collect()
     }
 
     /// Returns a job's remaining time: `by_bytes` if that is known, or else by its PGs. There is none while the pool's
@@ -329,6 +333,8 @@ impl feature::Rebuild {
         if self.candidates(pool).len() != self.candidates_after_maintenance(pool).len() {
             waits.push("a server of the pool is in maintenance".to_owned());
         }
+        let unsettled: BTreeSet<_> = self.pgs_of(pool).filter_map(|pg| self.verification().unsettled(pg)).collect();
+        waits.extend(unsettled.iter().map(ToString::to_string));
         waits
     }
 

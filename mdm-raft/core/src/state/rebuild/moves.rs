@@ -14,7 +14,7 @@ use std::fmt;
 use pflex_proto::ids::{DeviceId, Member, PoolId, SdsId};
 
 use crate::state::{
-    MoveSuspension, ReplicaTargets,
+    MoveSuspension, ReplicaTargets, Unsettled,
     erasure::{bugs::Bug, copies_of},
     feature,
     model::{Device, Pg},
@@ -91,6 +91,8 @@ pub enum DrainBlocker {
     NoFaultDomain,
     /// The draining device is out of service, so its replica is replaced by a rebuild instead of moved.
     DeviceDown,
+    /// The replica may be the only right one.
+    Unsettled(Unsettled),
 }
 
 impl fmt::Display for DrainBlocker {
@@ -102,6 +104,7 @@ impl fmt::Display for DrainBlocker {
             Self::Maintenance => f.write_str("their server is in maintenance"),
             Self::NoFaultDomain => f.write_str("no other fault domain has an eligible device in service"),
             Self::DeviceDown => f.write_str("their device is down, so they are rebuilt instead of moved"),
+            Self::Unsettled(why) => why.fmt(f),
         }
     }
 }
@@ -164,7 +167,7 @@ impl feature::Rebuild {
         } else if !self.has_spare_fault_domain(pg, device.id, replica_targets) {
             DrainBlocker::NoFaultDomain
         } else {
-            return None;
+            DrainBlocker::Unsettled(self.verification().unsettled(pg)?)
         })
     }
 

@@ -6,6 +6,7 @@
 mod alerts;
 mod audit_event;
 pub mod config;
+mod difference;
 mod exactly_once;
 mod health;
 mod io_tokens;

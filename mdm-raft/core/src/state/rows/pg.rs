@@ -13,7 +13,7 @@ use super::{
 };
 use crate::state::{
     erasure::{scheme_message, scheme_of},
-    model::{Coding, Pg, ServingSet},
+    model::{Coding, Pg, PgVerification, ServingSet},
 };
 
 pub(super) fn member_row(member: &Member) -> proto::Member {
@@ -46,6 +46,8 @@ impl Row for Pg {
             erasure: self.scheme().map(scheme_message),
             complete: self.complete_holders().map(DeviceId::get).collect(),
             former: self.former_holders().map(|(position, device)| (position, device.get())).collect(),
+            verified: self.verification.is_done,
+            verification_round: self.verification.round,
         })
     }
 
@@ -72,6 +74,7 @@ impl Row for Pg {
             leaving: optional(row.leaving),
             fallbacks: row.holders.iter().map(member).collect(),
             lost_unflushed: row.forgot.into_iter().map(DeviceId).collect(),
+            verification: PgVerification { is_done: row.verified, round: row.verification_round },
             coding: scheme(row.erasure)?.map(|scheme| Coding {
                 scheme,
                 complete: row.complete.into_iter().map(DeviceId).collect(),

@@ -2,16 +2,24 @@
 
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
-    state::Operation,
+    state::{Operation, State},
 };
 use pflex_proto::pb;
 use tonic::Status;
 
-use crate::api::{Api, convert, error};
+use crate::api::{Api, cluster::content_checks, convert, error};
 
 impl Api {
     pub(super) async fn change_copies(&self, request: pb::SetCopiesRequest) -> Result<pb::Pool, Status> {
         let pb::SetCopiesRequest { request, pool: name, copies } = request;
+        let lowers = |state: &State| {
+            state
+                .pool_by_name(&state.resolve(pb::EntityKind::Pool, &name))
+                .is_some_and(|it| it.used && copies < it.copies)
+        };
+        if self.read_local(lowers) {
+            content_checks::require(self, &format!("pool {name}"))?;
+        }
         self.check_fit(Operation::SetCopies { pool: &name, copies }).await?;
         let body = Body::SetCopies(proto::SetCopies { pool: name.clone(), copies });
         self.change_pool(request, body, pb::Pool { name, copies, ..pb::Pool::default() }).await

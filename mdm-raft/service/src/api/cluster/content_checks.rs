@@ -39,8 +39,18 @@ pub(in crate::api) async fn precede(api: &Api, body: &Body) -> Result<(), Status
     Ok(())
 }
 
+/// Refuses a change that drops replicas of `object` while they cannot be verified yet.
+pub(in crate::api) fn require(api: &Api, object: &str) -> Result<(), Status> {
+    api.require_leader()?;
+    if api.read_local(State::has_content_checks) {
+        return Ok(());
+    }
+    let what = format!("{object}: its replicas are unverified; upgrade all MDMs and servers to 0.7.0 or later first");
+    Err(grpc_error_status::status(Reason::Precondition, what))
+}
+
 /// Returns the members that have not registered with a release that has content checks.
-pub(in crate::api) fn outdated_mdms(api: &Api) -> Vec<String> {
+fn outdated_mdms(api: &Api) -> Vec<String> {
     let names = api.group().status().members.into_keys().map(|id| format!("mdm{id}"));
     api.read_local(|state| names.filter(|name| !state.verification().is_mdm_upgraded(name)).collect())
 }

@@ -231,6 +231,8 @@ async fn serve_heartbeats(
         let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
         let links = std::mem::take(&mut heartbeat.links);
         let attestation = heartbeat.attestation.map(Into::into);
+        let sds = SdsId(heartbeat.sds_id);
+        let comparisons = api.read_local(|state| api.comparisons().exchange(state, term, sds, &heartbeat.devices));
         let parsed = parse_heartbeat(heartbeat)?;
         let revision = api.feed().newest();
         let (registered, key_ids, void, scrubs, grace) = api.read_local(|state| {
@@ -283,6 +285,7 @@ async fn serve_heartbeats(
             newest_key_id,
             key_ids,
             scrubs,
+            comparisons,
             convert_device_ids,
             beat_sent_ms,
             padding,

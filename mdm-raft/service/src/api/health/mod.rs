@@ -1,6 +1,7 @@
 //! Heartbeats, health reports, metric samples, stall detection and diagnostics.
 
 mod client_limits;
+pub(super) mod comparisons;
 mod device_problems;
 mod disks;
 pub(super) mod events;

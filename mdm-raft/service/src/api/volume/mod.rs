@@ -1,5 +1,6 @@
 //! Volume moves between pools, encryption key status and temporary mappings.
 
+pub(super) mod differences;
 pub(super) mod keys;
 mod mapping_identity;
 pub(super) mod temporary_mappings;

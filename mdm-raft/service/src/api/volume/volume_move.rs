@@ -13,7 +13,9 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use crate::api::{Api, auth::access_control::Caller, convert, dry_run, error, projects::sight};
+use crate::api::{
+    Api, auth::access_control::Caller, cluster::content_checks, convert, dry_run, error, projects::sight,
+};
 
 #[tonic::async_trait]
 impl Relocation for Api {
@@ -26,6 +28,7 @@ impl Relocation for Api {
         });
         let operation = Operation::Move { volume: &volume, pool: &pool, copied: &copied };
         self.check_fit(operation).await?;
+        content_checks::require(self, &format!("volume {volume}"))?;
         if self.read_local(|state| !state.capacity().pools_affected(operation).is_empty()) {
             self.cancel_background_flatten(&volume).await;
         }

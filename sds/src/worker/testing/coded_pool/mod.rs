@@ -9,6 +9,7 @@ mod lost_writes;
 mod space;
 mod stalls;
 mod tests;
+mod unverified;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -18,7 +19,10 @@ use std::{
 };
 
 use pflex_common::clock::MonotonicTime;
-use pflex_proto::ids::{DeviceUuid, LogTime, Member, SdsId};
+use pflex_proto::{
+    ids::{DeviceUuid, LogTime, Member, SdsId},
+    pb::ComparisonOrder,
+};
 use rand::SeedableRng as _;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::mpsc;
@@ -116,6 +120,7 @@ impl Pool {
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
         (worker.configs, worker.read_completions, worker.env.simulated_time) = (configs, sender, Some(self.now));
         worker.connections.tap = Some(Vec::new());
+        worker.scrub.comparisons.set_order(&worker.env, ComparisonOrder { all_settled: true, ..Default::default() });
         worker.links.simulate(HashMap::new());
         for Node { worker: other, .. } in self.running.values_mut() {
             other.links.simulate_link(&mut other.pgs, worker.env.own, true);

@@ -292,6 +292,8 @@ impl feature::Audit {
             Body::RemoveConsole(remove) => AuditEvent::new("mgmt.remove", format!("mgmt {}", remove.name), "removed"),
             Body::EndRecovery(end) => self.end_recovery_event(end),
             Body::BeginContentChecks(_) => self.verification().begin_content_checks_event()?,
+            Body::RecordComparisons(_) => self.verification().record_comparisons_event()?,
+            Body::KeepReplicas(keep) => self.verification().keep_replicas_event(keep),
             Body::AcknowledgeLosses(acknowledge) => feature::Health::acknowledge_losses_event(acknowledge),
             Body::ConfirmOff(confirm) => self.auth().confirm_off_event(confirm),
             Body::RotateSecret(_) => self.auth().rotate_secret_event(),

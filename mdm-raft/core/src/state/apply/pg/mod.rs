@@ -25,7 +25,7 @@ use crate::{
         erasure::scheme_message,
         feature,
         limits::MAX_BATCH,
-        model::{Coding, Pg, ServingSet, Severity, WritePolicy},
+        model::{Coding, Pg, PgVerification, ServingSet, Severity, WritePolicy},
         rebuild::moves::ReplicaAssignment,
     },
 };
@@ -317,6 +317,7 @@ impl feature::Pgs {
                         fallbacks,
                         lost_unflushed,
                         coding,
+                        verification: PgVerification { is_done: self.has_content_checks(), round: 0 },
                     });
                 }
                 Some(_) => {

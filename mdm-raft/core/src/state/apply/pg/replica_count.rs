@@ -103,6 +103,10 @@ impl feature::Pgs {
                 let device = self
                     .pick_replica_to_remove(pg, &replicas, &load)
                     .expect("at least one of two replicas is not the primary");
+                let is_alive = self.devices.get(device).is_some_and(|row| row.alive);
+                if let Some(unsettled) = self.verification().unsettled(pg).filter(|_| is_alive) {
+                    return Err(format!("placement group {} cannot drop a replica yet: {unsettled}", pg.id));
+                }
                 load.entry(device).and_modify(|copies| *copies -= 1);
                 replicas.retain(|other| *other != device);
             }

@@ -9,7 +9,7 @@
 //!
 //! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
 //! (`state::rebuild::moves`). Only fully redundant PGs move this way: missing replicas are rebuilt
-//! first.
+//! first. Nor does a PG move while its replicas are unverified or differ (`state::verification`).
 //!
 //! **Separate**: likewise, for a replica that shares its fault domain with another (`state::rebuild::colocation`).
 //!
@@ -312,6 +312,9 @@ impl feature::Rebuild {
         }
         if self.erasure().is_degraded(pg) {
             return Err("it lacks a replica, which is rebuilt first".to_owned());
+        }
+        if let Some(unsettled) = self.verification().unsettled(pg) {
+            return Err(unsettled.to_string());
         }
         match (kind, self.is_draining(from)) {
             (proto::MoveKind::Drain, false) => Err(format!("device {from} is not draining")),

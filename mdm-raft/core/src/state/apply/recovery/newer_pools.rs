@@ -159,7 +159,18 @@ impl feature::Recovery {
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
             let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
             let coding = scheme.map(Coding::unaudited);
-            self.put(Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding });
+            self.put(Pg {
+                id,
+                replicas,
+                config,
+                since,
+                forced: false,
+                leaving,
+                fallbacks,
+                lost_unflushed,
+                coding,
+                verification: Default::default(),
+            });
             self.adopt_reported_config(id);
         }
     }

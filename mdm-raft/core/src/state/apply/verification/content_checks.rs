@@ -6,7 +6,7 @@ use crate::{
     state::{
         apply::{CommandRejection, Effect, audit::AuditEvent, done, listed},
         feature,
-        model::{Cluster, Kind, Position, Sds},
+        model::{Cluster, Kind, Pg, Position, Sds},
         rows::config::ConfigRow,
     },
 };
@@ -45,8 +45,20 @@ impl feature::Verification {
                 return Err(CommandRejection::new(ErrorCode::Precondition, "cluster", what));
             }
             self.set_content_checks();
+            self.begin_verification();
         }
         done(0_u64)
+    }
+
+    /// Marks the PGs that have nothing to compare. Moves in the others would drop a replica, so they are cancelled.
+    fn begin_verification(&mut self) {
+        for id in self.pgs.keys().collect::<Vec<_>>() {
+            if self.pools.get(id.pool).is_some_and(|pool| !pool.used || pool.copies == 1) {
+                self.update::<Pg>(id, |pg| pg.verification.is_done = true);
+            } else {
+                self.stop_move(id);
+            }
+        }
     }
 
     /// Also for a catalog that has them. Its command is older, so the version is recorded here.
@@ -60,8 +72,9 @@ impl feature::Verification {
 
     /// A cluster without data has not been upgraded, and gets no event.
     pub(in crate::state::apply) fn begin_content_checks_event(&self) -> Option<AuditEvent> {
-        let what = "all MDMs and servers run 0.7.0 or later, so earlier releases can no longer run";
-        let is_upgrade = self.has_effects() && self.all_pools().any(|pool| pool.used);
+        let what = "all MDMs and servers run 0.7.0 or later, so earlier releases can no longer run; the \
+                    replicas of existing data are now compared";
+        let is_upgrade = self.all_pools().any(|pool| pool.used);
         is_upgrade.then(|| AuditEvent::new("cluster.content-checks", "cluster", what))
     }
 }

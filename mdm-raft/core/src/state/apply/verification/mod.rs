@@ -1,3 +1,4 @@
 //! Content checks, and the comparison of replicas.
 
 mod content_checks;
+mod differences;

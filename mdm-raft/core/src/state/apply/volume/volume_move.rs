@@ -95,6 +95,12 @@ impl feature::Volumes {
         to_pool: PoolId,
         background: bool,
     ) -> Effect {
+        if let Some(volume) = volumes.first().and_then(|id| self.volumes.get(*id))
+            && let Some(unsettled) = self.verification().unsettled_tree(tree, volume.pool)
+        {
+            let what = format!("it cannot move yet: {unsettled}");
+            return Err(CommandRejection::new(ErrorCode::Precondition, format!("volume {}", volume.name), what));
+        }
         let closed = self.snapshot_layers(&volumes);
         self.begin_round_barrier(context, &volumes, false)?;
         // Volume trees and volumes share one id space; no volume will get this id.

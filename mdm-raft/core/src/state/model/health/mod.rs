@@ -2,6 +2,7 @@
 
 pub(super) mod metric_history;
 pub(super) mod scrub;
+pub(super) mod verification;
 
 use pflex_base::display::format_ms;
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};

@@ -90,7 +90,7 @@ impl DeviceFaults {
             ),
             of(
                 self.scrub_mismatches,
-                "replicas differed despite valid checksums, and were overwritten from the primary",
+                "replicas or stripes differed despite valid checksums; see `pflex volume differences`",
             ),
             of(self.repaired_blocks, "unreadable blocks were repaired from another replica"),
             of(self.scrub_bad_blocks, "unreadable blocks found by scrubbing the PGs for which it is the primary"),

@@ -299,7 +299,8 @@ impl feature::Recovery {
         };
         let (fallbacks, lost_unflushed) = (Vec::new(), BTreeSet::new());
         let (since, coding) = (context.revision, known.erasure.map(Coding::unaudited));
-        Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding }
+        let verification = self.pgs.get(id).map(|pg| pg.verification).unwrap_or_default();
+        Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding, verification }
     }
 
     fn adopt_clients(&mut self, adoption: &Adoption<'_>) -> Result<(), String> {
