@@ -50,8 +50,10 @@ const NO_STRIPE: StripeId = StripeId { epoch: u64::MAX, counter: u64::MAX };
 #[derive(Debug, Default)]
 pub(in crate::worker) struct OldPeer {
     /// The stacks of which a part has arrived, in each PG's latest attempt. The primary tracks each of them too.
-    attempts: BTreeMap<PgId, ((Epoch, Round), BTreeMap<ChunkId, Received>)>,
+    attempts: BTreeMap<PgId, (Attempt, BTreeMap<ChunkId, Received>)>,
 }
+
+type Attempt = (Epoch, Round);
 
 /// The parts of one chunk stack that have arrived.
 #[derive(Debug)]
