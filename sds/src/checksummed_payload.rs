@@ -46,3 +46,9 @@ impl Payload {
         self.checksums.is_empty() || kind.convert_blocks(&mut self.checksums, &self.data)
     }
 }
+
+/// Returns whether the bytes of a 4 KiB block are all zeros.
+pub(crate) fn is_zero_block(block: &[u8]) -> bool {
+    static ZEROS: [u8; BLOCK_SIZE as usize] = [0; BLOCK_SIZE as usize];
+    block == ZEROS
+}

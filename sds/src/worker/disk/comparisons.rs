@@ -12,6 +12,7 @@ use crate::{
     checksummed_payload::Payload,
     replication::{ChunkDelta, Digests, Event, LayerSelection, RoleName, Round},
     store::RowError,
+    worker::peers::progress::ReadNumber,
 };
 
 /// Maximum pages that a device reads for its peers before those of resyncs wait. Each takes up to 1 MiB, and every
@@ -36,10 +37,6 @@ pub(crate) enum Purpose {
     Verify,
     Delta,
 }
-
-/// Numbers the requests for digests in the order of their arrival.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub(crate) struct ReadNumber(u64);
 
 /// The requests for digests that primaries wait for. Each has a few in a PG at most, which bounds the queue.
 #[derive(Debug, Default)]

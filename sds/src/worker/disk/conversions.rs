@@ -22,11 +22,6 @@ pub(crate) fn extract_extent(read: &ReadData, range: BlockRange, extent: Extent)
     }
 }
 
-pub(crate) fn is_zero_block(block: &[u8]) -> bool {
-    static ZEROS: [u8; BLOCK_SIZE as usize] = [0; BLOCK_SIZE as usize];
-    block == ZEROS
-}
-
 pub(crate) fn to_store_run(extent: Extent, kind: WriteKind<Payload>) -> Option<Run> {
     let blocks = BlockRange::from_bytes(extent.offset, extent.length)?;
     Some(match kind {

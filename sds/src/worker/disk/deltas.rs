@@ -165,7 +165,7 @@ pub(crate) fn find_stored_block(
 }
 
 /// Needs the row only if the chunk has stripes.
-pub(crate) fn stripes_in_use(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<CodedRun>, RowError> {
+pub(super) fn stripes_in_use(store: &Store, stack: ChunkId, tree: &Tree) -> Result<Vec<CodedRun>, RowError> {
     let has_stripes = store.summary(stack).is_some_and(|summary| summary.stripe_count() > 0);
     if has_stripes { store.stripes_in_use(stack, tree) } else { Ok(Vec::new()) }
 }

@@ -10,9 +10,9 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
-use super::{conversions::is_zero_block, deltas::stripes_in_use};
+use super::deltas::stripes_in_use;
 use crate::{
-    checksummed_payload::Payload,
+    checksummed_payload::{Payload, is_zero_block},
     replication::{
         BlockRun, BlockState, ChunkDelta, Digests, Extent, LayerBlock, LayerSelection, RunContent, VerifiedChunk,
         erasure::CodedBlocks,

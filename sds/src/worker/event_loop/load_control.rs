@@ -43,11 +43,12 @@ impl Worker {
         if !store.is_backlogged() && held.clients.has_capacity() {
             connections.tick();
         }
+        let oldest_read = digest_reads.oldest_unanswered();
         let is_held = |link| held.peers.holds(link);
         let is_inbox_blocked = !held.peers.has_capacity();
         if !planted_bugs::has_no_flow_control() {
             self.pgs.leases_mut().progress =
-                self.progress.tick(now, (store, digest_reads), links, connections, (is_held, is_inbox_blocked), space);
+                self.progress.tick(now, (store, oldest_read), links, connections, (is_held, is_inbox_blocked), space);
         }
         let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));

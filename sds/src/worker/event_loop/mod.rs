@@ -304,7 +304,7 @@ impl Worker {
                 if frame.header.kind == FrameKind::Progress
                     && let Ok(LinkReport { progress, space }) = frame.message() =>
             {
-                self.progress.on_report((&self.store, &self.digest_reads), id, progress);
+                self.progress.on_report(&self.store, self.digest_reads.last(), id, progress);
                 if let Some(space) = space {
                     self.erasure.space.on_report(member, space);
                 }

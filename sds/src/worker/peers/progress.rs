@@ -19,10 +19,7 @@ use crate::{
     io_authorization::ConnectionId,
     replication::{LinkProgress, PeerProgress, Time, limits::TICK},
     store::{Store, Ticket},
-    worker::{
-        disk::comparisons::{DigestReads, ReadNumber},
-        network::connection_table::Connections,
-    },
+    worker::network::connection_table::Connections,
 };
 
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
@@ -33,6 +30,10 @@ const SILENCE: Duration = Duration::from_millis(500);
 const DISK_PAUSE: Duration = Duration::from_secs(3);
 /// Maximum reports of one peer that wait for the disk. Later ones are not echoed.
 const MAX_UNFINISHED: usize = 64;
+
+/// Numbers the peers' requests for digests in the order of their arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub(crate) struct ReadNumber(pub(crate) u64);
 
 /// The progress of this device and of its peers.
 #[derive(Debug, Default)]
@@ -58,8 +59,8 @@ struct LinkReports {
 }
 
 impl ProgressReports {
-    pub(crate) fn on_report(&mut self, (store, reads): (&Store, &DigestReads), link: ConnectionId, report: Progress) {
-        self.links.entry(link).or_default().on_report(report, store.last_ticket(), reads.last());
+    pub(crate) fn on_report(&mut self, store: &Store, last_read: ReadNumber, link: ConnectionId, report: Progress) {
+        self.links.entry(link).or_default().on_report(report, store.last_ticket(), last_read);
     }
 
     /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
@@ -68,14 +69,14 @@ impl ProgressReports {
     pub(crate) fn tick(
         &mut self,
         now: Time,
-        (store, reads): (&Store, &DigestReads),
+        (store, oldest_read): (&Store, Option<ReadNumber>),
         links: &Links,
         connections: &mut Connections,
         (is_held, is_inbox_blocked): (impl Fn(ConnectionId) -> bool, bool),
         mut space: HashMap<DeviceId, SpaceReport>,
     ) -> PeerProgress {
         let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
-        let oldest = (store.oldest_pending(), reads.oldest_unanswered());
+        let oldest = (store.oldest_pending(), oldest_read);
         let is_disk_working = self.is_disk_working(now, oldest) && store.poison().is_none();
         let is_due = now.since(self.reported_at) >= REPORT_INTERVAL || !space.is_empty();
         if is_due {
@@ -170,7 +171,7 @@ mod tests {
     #[test]
     fn a_report_is_not_echoed_while_an_earlier_request_for_digests_waits_for_the_disk() {
         let mut link = LinkReports::default();
-        let read = DigestReads::default().next_number();
+        let read = ReadNumber(1);
         link.on_report(Progress { sent_at: 100, finished: 0, is_working: true }, Ticket(0), read);
         assert_eq!([Some(read), None].map(|oldest| link.report(Time(0), (None, oldest), true).finished), [0, 100]);
         let mut reports = ProgressReports::default();

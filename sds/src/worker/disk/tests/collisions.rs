@@ -13,6 +13,9 @@ use crate::{
 
 const ROUND: Round = Round(1);
 
+/// Changes a joiner's digests on their way to the primary.
+type SeenAs = fn(&mut Digests);
+
 impl TestReplica {
     /// Writes whole blocks from the start of a layer.
     async fn write_blocks(&mut self, layer: LayerId, blocks: impl IntoIterator<Item = Vec<u8>>) {
@@ -33,7 +36,7 @@ impl TestReplica {
     }
 
     /// Copies the stack to `joiner`, whose digests `seen_as` changes. Returns the data blocks and the parts sent.
-    async fn resync(&mut self, joiner: &mut Self, tree: Option<&Arc<Tree>>, seen_as: fn(&mut Digests)) -> (u32, usize) {
+    async fn resync(&mut self, joiner: &mut Self, tree: Option<&Arc<Tree>>, seen_as: SeenAs) -> (u32, usize) {
         joiner.change(|ticket| Effect::MarkUnsynced { ticket, chunk: stack() }).await;
         let mut sent = (0, 0);
         let mut next = Some(LayerId(0));
@@ -83,7 +86,7 @@ async fn exactly_the_blocks_with_other_bytes_are_sent() {
             let data = digests.blocks.values_mut().filter(|state| matches!(state, BlockState::Data(_)));
             data.for_each(|state| *state = BlockState::Unknown);
         };
-        let peers: [(fn(&mut Digests), u32); 2] = [(|_| {}, 3), (as_protocol_7, 255)];
+        let peers: [(SeenAs, u32); 2] = [(|_| {}, 3), (as_protocol_7, 255)];
         for (tree, layers) in [(None, &[LayerId(0)][..]), (Some(&layered), &[LayerId(0), snapshot, head])] {
             for (seen_as, expected) in peers {
                 let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];

@@ -24,13 +24,12 @@ use pflex_proto::{
 
 use super::{Decoder, Encoder, LAYERED, LastTrees};
 use crate::{
-    checksummed_payload::Payload,
+    checksummed_payload::{Payload, is_zero_block},
     replication::{
         BlockRun, BlockState, Body, ChunkDelta, Digests, LayerBlock, LayerSelection, Message, Round, RunContent,
         VerifiedChunk,
     },
     store::{LayerSums, Store},
-    worker::disk::{conversions::is_zero_block, deltas::stripes_in_use},
 };
 
 /// Takes the place of [`LAYERED`] if the checksums of each layer are followed by its stripes.
@@ -187,7 +186,7 @@ fn sums_request(round: Round, chunk: ChunkId, tree: Option<Arc<Tree>>) -> Body<P
 
 /// Returns no layer for a damaged chunk, which a resync replaces.
 fn stored_layers(store: &Store, chunk: ChunkId, tree: &Tree) -> Vec<OldLayer> {
-    let (Ok(layers), Ok(coded)) = (store.sums(chunk, tree), stripes_in_use(store, chunk, tree)) else {
+    let (Ok(layers), Ok(coded)) = (store.sums(chunk, tree), store.stripes_in_use(chunk, tree)) else {
         return Vec::new();
     };
     let with_stripes = |sums: LayerSums| {
