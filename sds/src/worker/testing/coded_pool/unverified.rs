@@ -24,7 +24,7 @@ const BLOCKS: u64 = 128;
 impl Pool {
     /// Has four unsealed chunks, and no order from the leader. The replicas of chunk 2 differ.
     async fn unverified() -> Self {
-        let mut pool = Self::new("2+1", &[64; 3], &[&[1, 2, 3]], Duration::from_secs(1 << 20)).await;
+        let mut pool = Self::new("2+1", &[256; 3], &[&[1, 2, 3]], Duration::from_secs(1 << 20)).await;
         pool.order(ComparisonOrder::default());
         for index in 0..4 {
             pool.write(index, blocks(0, BLOCKS as u32)).await.unwrap();
