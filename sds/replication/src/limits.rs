@@ -93,6 +93,9 @@ pub const PROPOSAL_RETRY: Duration = TICK;
 /// Raft log entry.
 pub const MAX_PROPOSAL_RETRY: Duration = Duration::from_secs(5);
 
+/// Maximum chunks of a PG that its primary remembers as too busy for a scrub: more than a driver retries at a time.
+pub const MAX_BUSY_CHUNKS: usize = 512;
+
 /// Timeout for scrubbing one chunk. Each replica reads 1 MiB, queued behind its other disk I/O.
 pub const SCRUB_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -28,8 +28,8 @@ pub(crate) enum LockReason<D> {
     DivergenceLimit(ClientWrite<D>),
     /// The chunk is locked while unreadable blocks are repaired, for this unaligned write if there is one.
     Repairing(Option<ClientWrite<D>>),
-    /// The chunk is locked while a scrub overwrites a secondary that differs from the primary.
-    ScrubFix,
+    /// The chunk is locked while a scrub compares it although it is busy, or overwrites a replica that differs.
+    Scrubbing,
 }
 
 /// A primary's lock on one chunk, with the client writes that wait for it.
@@ -47,7 +47,7 @@ impl<D> ChunkLock<D> {
     /// Returns the client write that owns the chunk lock, if any, and all requests queued behind it.
     fn requests(self) -> impl Iterator<Item = RequestId> {
         let first = match self.reason {
-            LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
+            LockReason::Syncing | LockReason::Scrubbing | LockReason::Repairing(None) => None,
             LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)
@@ -144,7 +144,7 @@ impl<D: Clone> ChunkLocks<D> {
     /// Returns the space reservations of the writes that wait for a chunk lock.
     pub(crate) fn block_reservations(&self) -> impl Iterator<Item = ReservationId> {
         let owner_reservation = |lock: &ChunkLock<D>| match &lock.reason {
-            LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => None,
+            LockReason::Syncing | LockReason::Scrubbing | LockReason::Repairing(None) => None,
             LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)
@@ -173,7 +173,7 @@ impl<D: Clone> ChunkLocks<D> {
     /// Returns whether the chunk is locked for resync or repair, so that no write is about to be ordered on it.
     pub(crate) fn is_quiesced(&self, chunk: ChunkId) -> bool {
         let reason = self.chunks.get(&chunk).map(|lock| &lock.reason);
-        matches!(reason, Some(LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(_)))
+        matches!(reason, Some(LockReason::Syncing | LockReason::Scrubbing | LockReason::Repairing(_)))
     }
 
     pub(crate) fn is_locked_for_repair(&self, chunk: ChunkId) -> bool {

@@ -14,6 +14,8 @@ pub(super) mod stream;
 pub(super) mod window;
 pub(super) mod writes;
 
+use std::collections::BTreeSet;
+
 use pflex_proto::ids::{ChunkId, LayerId, Member};
 
 use super::{
@@ -56,6 +58,8 @@ pub(super) struct Primary<D> {
     pub(super) block_reservations: BlockReservations<D>,
     pub(super) grant: Grant,
     pub(super) scrub: Option<Scrub>,
+    /// The chunks whose last scrub met a write.
+    pub(super) busy_chunks: BTreeSet<ChunkId>,
 }
 
 /// How far a PG's primary has got in its epoch, from reconciling the replicas to serving clients.
@@ -98,6 +102,7 @@ impl<D: Clone> Primary<D> {
             block_reservations: BlockReservations::default(),
             grant: Grant::default(),
             scrub: None,
+            busy_chunks: BTreeSet::new(),
         }
     }
 

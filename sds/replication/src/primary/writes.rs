@@ -290,7 +290,7 @@ impl<D: Clone> Primary<D> {
         let Some(lock) = self.locks.unlock(chunk) else { return };
         let mut writes: Vec<ClientWrite<D>> = Vec::with_capacity(lock.waiting.len() + 1);
         match lock.reason {
-            LockReason::Syncing | LockReason::ScrubFix | LockReason::Repairing(None) => {}
+            LockReason::Syncing | LockReason::Scrubbing | LockReason::Repairing(None) => {}
             LockReason::Merging(write)
             | LockReason::Reserving(write, _)
             | LockReason::DivergenceLimit(write)

@@ -2,7 +2,8 @@
 //! and the primary compares versions and digests.
 //!
 //! The comparison takes no lock: a version determines the content (S4), so reports with equal versions are comparable.
-//! If a write was ordered meanwhile, the driver retries later. Errors are handled in this order:
+//! If a write was ordered meanwhile, the driver retries later, and that attempt locks the chunk. Otherwise a chunk that
+//! is never idle would never be compared. Errors are handled in this order:
 //!
 //! 1. Blocks that the primary cannot read are fetched from a secondary (`repair`).
 //! 2. Replicas that differ despite valid checksums are reported, and all are kept until the operator has chosen one
@@ -23,9 +24,9 @@ use pflex_proto::layer_tree::Tree;
 
 use super::{
     effect::Effect,
-    limits::{SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
+    limits::{MAX_BUSY_CHUNKS, SCRUB_TIMEOUT, SECONDARY_TIMEOUT},
     message::Body,
-    primary::Primary,
+    primary::{Primary, locks::LockReason},
     state::{Cx, ReplicaState},
     types::{Extent, LayerBlock, LiveLayer, Round, ScrubFindings, ScrubOutcome, Time, VerifiedChunk},
 };
@@ -44,10 +45,14 @@ pub(super) struct Scrub {
     keep: Option<DeviceId>,
     /// Identifies this scrub's requests to the local store.
     round: Round,
-    /// When the last page was requested.
+    /// When the last page was requested, or the last layer's copy began.
     since: Time,
     /// A write to the chunk was ordered during the scrub.
     touched: bool,
+    /// The scrub has locked the chunk.
+    holds_writes: bool,
+    /// Writes were in flight when the scrub began, so a secondary may be behind.
+    had_writes: bool,
     found: ScrubFindings,
     /// The blocks that the scrub found unreadable on a secondary, each with that secondary.
     bad: Vec<(Member, LayerBlock)>,
@@ -89,7 +94,10 @@ impl<D: Clone> Primary<D> {
         if !self.is_serving() || base.failed || self.scrub.is_some() || self.resync.is_some() || !reachable {
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Interrupted });
         }
-        if self.window.has_write_to(chunk) || self.locks.is_locked(chunk) {
+        let had_writes = self.window.has_write_to(chunk);
+        let holds_writes = self.busy_chunks.remove(&chunk);
+        if (had_writes && !holds_writes) || self.locks.is_locked(chunk) {
+            self.note_busy(chunk);
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Busy });
         }
         // Only the last in-sync replica serves with damaged chunks.
@@ -101,6 +109,9 @@ impl<D: Clone> Primary<D> {
                 ..ScrubFindings::default()
             };
             return cx.emit(Effect::Scrubbed { chunk, outcome: ScrubOutcome::Checked(found) });
+        }
+        if holds_writes {
+            self.locks.lock(chunk, LockReason::Scrubbing);
         }
         let (round, tree) = (base.next_round(), base.tree_of(chunk));
         cx.emit(Effect::Verify { round, chunk, tree: tree.clone(), from: LayerId(0) });
@@ -117,12 +128,22 @@ impl<D: Clone> Primary<D> {
             round,
             since: cx.now,
             touched: false,
+            holds_writes,
+            had_writes,
             found: ScrubFindings::default(),
             bad: Vec::new(),
             differing: Vec::new(),
             own: None,
             stage: ScrubStage::Verifying(others),
         });
+    }
+
+    /// Has the next scrub of `chunk` lock it.
+    fn note_busy(&mut self, chunk: ChunkId) {
+        if self.busy_chunks.len() >= MAX_BUSY_CHUNKS {
+            self.busy_chunks.pop_first();
+        }
+        self.busy_chunks.insert(chunk);
     }
 
     /// Notes a client write to `chunk`, which invalidates a scrub that is comparing that chunk's replicas.
@@ -180,7 +201,8 @@ impl<D: Clone> Primary<D> {
     fn compare(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &mut self.scrub else { return };
         let (Some(own), ScrubStage::Verifying(others)) = (&scrub.own, &scrub.stage) else { return };
-        if scrub.touched || own.version.is_none() {
+        let is_behind = |theirs: &VerifiedChunk| scrub.had_writes && theirs.version != own.version;
+        if scrub.touched || own.version.is_none() || others.iter().flat_map(|(_, theirs)| theirs).any(is_behind) {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
         scrub.found.bad_on_primary = own.bad.len();
@@ -212,6 +234,7 @@ impl<D: Clone> Primary<D> {
         let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty());
         planted!(RepairUnverified => let bad_here = false);
         scrub.stage = ScrubStage::Repairing;
+        self.release_writes(base, cx);
         if bad_here {
             self.repair(base, cx, chunk, Extent::CHUNK, Requester::Scrub);
         } else {
@@ -289,16 +312,9 @@ impl<D: Clone> Primary<D> {
     /// Interrupts a scrub that has timed out.
     pub(super) fn scrub_on_tick(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         let Some(scrub) = &self.scrub else { return };
-        let late = match &scrub.stage {
-            // Client writes are blocked while the scrub overwrites a replica, so use the short timeout.
-            ScrubStage::Resolving(Resolution { since, .. }) => {
-                self.secondaries.iter().any(|secondary| cx.is_overdue(secondary.member, *since, SECONDARY_TIMEOUT))
-            }
-            ScrubStage::Verifying(_) | ScrubStage::Repairing | ScrubStage::Supplying { .. } => {
-                cx.now.since(scrub.since) > SCRUB_TIMEOUT
-            }
-        };
-        if late {
+        // Client writes wait for a scrub that has locked the chunk.
+        let timeout = if scrub.holds_writes { SECONDARY_TIMEOUT } else { SCRUB_TIMEOUT };
+        if cx.now.since(scrub.since) > timeout {
             self.end_scrub(base, cx, ScrubOutcome::Interrupted);
         }
     }
@@ -318,18 +334,20 @@ impl<D: Clone> Primary<D> {
     }
 
     pub(super) fn end_scrub(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, outcome: ScrubOutcome) {
-        self.end_resolution(base, cx);
+        self.release_writes(base, cx);
         if let Some(scrub) = self.scrub.take() {
+            if outcome == ScrubOutcome::Busy {
+                self.note_busy(scrub.chunk);
+            }
             cx.emit(Effect::Scrubbed { chunk: scrub.chunk, outcome });
         }
     }
 
-    fn end_resolution(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let Some(scrub) = &mut self.scrub else { return };
-        if matches!(scrub.stage, ScrubStage::Resolving(_)) {
+    fn release_writes(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
+        if let Some(scrub) = &mut self.scrub
+            && std::mem::take(&mut scrub.holds_writes)
+        {
             let chunk = scrub.chunk;
-            scrub.stage = ScrubStage::Repairing;
-            planted!(FixWithoutLock => return);
             self.unlock(base, cx, chunk, false);
         }
     }

@@ -14,7 +14,7 @@ use crate::{
     message::Body,
     primary::{Primary, locks::LockReason},
     state::{Cx, ReplicaState},
-    types::{ChunkDelta, Round, ScrubOutcome, Time},
+    types::{ChunkDelta, Round, ScrubOutcome},
 };
 
 /// A secondary whose chunk differs from the primary's.
@@ -28,8 +28,6 @@ pub(super) struct Differing {
 /// The progress of copying the chosen replica.
 #[derive(Debug)]
 pub(super) struct Resolution {
-    /// When the current step began.
-    pub(super) since: Time,
     direction: Direction,
     /// The layers left to copy, each with the secondary that gets or supplies it. The first is being copied.
     steps: VecDeque<(Member, LayerId)>,
@@ -59,21 +57,22 @@ impl<D: Clone> Primary<D> {
         if is_busy {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
-        let needs_lock = true;
-        planted!(FixWithoutLock => let needs_lock = false);
-        if needs_lock {
-            self.locks.lock(scrub.chunk, LockReason::ScrubFix);
+        scrub.holds_writes = true;
+        planted!(FixWithoutLock => scrub.holds_writes = false);
+        if scrub.holds_writes {
+            self.locks.lock(scrub.chunk, LockReason::Scrubbing);
         }
         let source = scrub.differing.iter().find(|it| it.member.device == keep);
         let direction = source.map_or(Direction::ToSecondaries, |source| Direction::ToPrimary(source.version));
         let involved = scrub.differing.iter().filter(|it| source.is_none() || it.member.device == keep);
         let steps = involved.flat_map(|it| it.layers.iter().map(|layer| (it.member, *layer))).collect();
-        scrub.stage = ScrubStage::Resolving(Resolution { since: cx.now, direction, steps });
+        scrub.stage = ScrubStage::Resolving(Resolution { direction, steps });
         self.begin_step(base, cx);
     }
 
     fn begin_step(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-        let Some(scrub) = &self.scrub else { return };
+        let Some(scrub) = &mut self.scrub else { return };
+        scrub.since = cx.now;
         let chunk = scrub.chunk;
         // Only a further scrub shows that the replicas are equal.
         let Some((direction, member, layer)) = scrub.step(chunk) else {
@@ -97,7 +96,6 @@ impl<D: Clone> Primary<D> {
     fn end_step(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
         if let Some(Scrub { stage: ScrubStage::Resolving(resolution), .. }) = &mut self.scrub {
             resolution.steps.pop_front();
-            resolution.since = cx.now;
             self.begin_step(base, cx);
         }
     }

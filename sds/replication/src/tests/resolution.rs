@@ -1,4 +1,4 @@
-//! Tests of a scrub that finds valid replicas with different content (safety rule S43).
+//! Tests of a scrub that compares the replicas' content (safety rule S43).
 
 use super::*;
 
@@ -54,4 +54,21 @@ fn a_chosen_secondary_is_copied_to_the_primary_while_writes_wait() {
     let expected = ChunkDelta { version: VERSION, ..delta(9) };
     assert!(matches!(&out[0], Effect::FixChunk { delta, .. } if *delta == expected), "{out:?}");
     assert_eq!((applied(&out).len(), out.last()), (1, Some(&ended(ScrubOutcome::Suspect))));
+}
+
+#[test]
+fn a_chunk_that_is_never_idle_is_compared_under_its_lock() {
+    let mut harness = Harness::primary(&[2]);
+    harness.write(1, |_| {});
+    let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None });
+    assert_eq!(out, [ended(ScrubOutcome::Busy)]);
+    let out = harness.handle(Event::Scrub { chunk: chunk(0), confirmed: false, keep: None });
+    let [_, Effect::Send(Message { body: Body::Verify { round, scrub, chunk, .. }, .. })] = out[..] else {
+        panic!("{out:?}")
+    };
+    assert_eq!(harness.write(2, |_| {}), []);
+    let verified = VerifiedChunk { version: VERSION, digests: digests(None, &[1]), bad: Vec::new() };
+    harness.handle(Event::Verified { round: scrub, chunk, verified: verified.clone() });
+    let out = harness.receive(member(2), Body::Verified { round, scrub, chunk, verified });
+    assert_eq!((applied(&out).len(), out.last()), (1, Some(&ended(ScrubOutcome::Checked(NO_FINDINGS)))));
 }
