@@ -49,7 +49,9 @@ fn run(seed: u64, is_confined: bool) -> usize {
         let assignment = random_assignment(&mut rng, &world).filter(|_| rng.random_bool(0.1));
         let body = assignment.unwrap_or_else(|| next(&mut rng, &world, &mut generator));
         // Both projects try each command first. No time passes, so nothing expires meanwhile.
-        for project in PROJECTS.into_iter().filter(|_| rng.random_bool(0.5)) {
+        // A login proves its own user, and so is no project's command.
+        let is_login = matches!(body, Body::OpenLogin(_));
+        for project in PROJECTS.into_iter().filter(|_| rng.random_bool(0.5) && !is_login) {
             let before = others(&world.state, project);
             let command = Command::internal(1_700_000_000_000, body.clone());
             let outcome = world.command(&if is_confined { command.in_project(project.into()) } else { command });
