@@ -27,7 +27,7 @@ impl Store {
     /// Makes `grant` the total that is held for a PG. Returns `false`, and changes nothing, if space is short or the
     /// device has granted too much. Not persisted.
     pub fn hold_grant(&mut self, pg: PgId, grant: Grant) -> bool {
-        let before = self.grant_of(pg);
+        let before = self.space.grant_of(pg);
         self.set_grant(pg, grant);
         let fits = !self.must_recall_grants() && self.space.is_held_space_backed();
         if !fits {
@@ -38,7 +38,7 @@ impl Store {
 
     /// Releases a part of a PG's grant, for the write that follows.
     pub fn draw_grant(&mut self, pg: PgId, drawn: Grant) {
-        let Grant { units, slots } = self.grant_of(pg);
+        let Grant { units, slots } = self.space.grant_of(pg);
         let left = Grant { units: units.saturating_sub(drawn.units), slots: slots.saturating_sub(drawn.slots) };
         self.set_grant(pg, left);
     }
@@ -56,10 +56,6 @@ impl Store {
     fn must_recall_grants(&self) -> bool {
         let units = self.space.granted + self.packed.granted.div_ceil(UNIT_BLOCKS);
         units > self.space.spare / 2 || self.is_short_of_space(SHORT_DIVISOR)
-    }
-
-    fn grant_of(&self, pg: PgId) -> Grant {
-        self.space.grants.get(&pg).copied().unwrap_or_default()
     }
 
     fn set_grant(&mut self, pg: PgId, grant: Grant) {

@@ -133,6 +133,10 @@ impl UnitAllocator {
         self.usable().saturating_sub(self.held())
     }
 
+    pub(super) fn grant_of(&self, pg: PgId) -> Grant {
+        self.grants.get(&pg).copied().unwrap_or_default()
+    }
+
     /// Returns what would be available if all grants were returned.
     pub(super) fn available_with_grants(&self) -> usize {
         (self.usable() + self.granted + self.for_granted_slots).saturating_sub(self.held())

@@ -68,6 +68,18 @@ pub(super) struct Work {
 }
 
 impl Work {
+    /// Returns the journal bytes that this change must leave free for changes of higher priority (S24).
+    fn keep_bytes(&self, usable: u64) -> u64 {
+        let share = usable / 16;
+        match self.lane {
+            // Changes without data (removals, TRIM, metadata updates) may use the journal's last reserve: they free
+            // space.
+            _ if self.record.data().next().is_none() => 0,
+            Lane::Replication => share,
+            Lane::Client => 3 * share,
+        }
+    }
+
     fn data_bytes(&self) -> usize {
         self.record.data().map(|data| data.len()).sum()
     }
@@ -358,18 +370,6 @@ impl Store {
         self.discard();
     }
 
-    /// Returns the journal bytes that a change must leave free for changes of higher priority (S24).
-    fn keep_bytes(&self, work: &Work) -> u64 {
-        let share = self.ring.usable() / 16;
-        match work.lane {
-            // Changes without data (removals, TRIM, metadata updates) may use the journal's last reserve: they free
-            // space.
-            _ if work.record.data().next().is_none() => 0,
-            Lane::Replication => share,
-            Lane::Client => 3 * share,
-        }
-    }
-
     fn admit(&mut self, lane: Lane) {
         while let Some(work) = self.pipeline.lanes[lane as usize].front() {
             // A PG-wide change waits until the PG's earlier changes are durable, to keep its order in the journal.
@@ -378,7 +378,7 @@ impl Store {
             if (must_be_alone && !is_next()) || (work.record.large_run().is_some() && self.pipeline.direct.is_full()) {
                 return;
             }
-            let (bytes, keep) = (work.ring_bytes, self.keep_bytes(work));
+            let (bytes, keep) = (work.ring_bytes, work.keep_bytes(self.ring.usable()));
             if self.has_too_many_unsaved_rows() || !self.ring.reserve(bytes, keep) {
                 return self.checkpoint.request();
             }

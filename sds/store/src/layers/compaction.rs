@@ -8,7 +8,7 @@
 use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
-use pflex_checksum::first_damaged;
+use pflex_checksum::{ChecksumKind, first_damaged};
 use pflex_proto::ids::{ChunkId, LayerId};
 
 use super::{
@@ -231,7 +231,7 @@ impl Store {
         let is_hole = |source: &BlockSource| matches!(source, BlockSource::Hole);
         for alike in sources.chunk_by(|one, next| is_hole(one) == is_hole(next)) {
             let mut run = all.part(at..at + alike.len()).filter(|_| !is_hole(&alike[0]));
-            if run.as_mut().is_some_and(|run| !self.renew_checksums(stack, run)) {
+            if run.as_mut().is_some_and(|run| !renew_checksums(self.superblock.checksum, stack, run)) {
                 return;
             }
             record.runs.extend(run);
@@ -263,7 +263,9 @@ impl Store {
         let found = entry.visible().layers.as_ref().and_then(|layers| layers.find(layer)?.find(block));
         let Ok(data) = data else { return };
         let mut run = Run { blocks: mapping.range(), data: Some(data), checksums: vec![mapping.checksum] };
-        if found.map(BlockMapping::slot) != Some(mapping.slot()) || !self.renew_checksums(stack, &mut run) {
+        if found.map(BlockMapping::slot) != Some(mapping.slot())
+            || !renew_checksums(self.superblock.checksum, stack, &mut run)
+        {
             return;
         }
         let mut record = Record::new(Kind::Blocks, entry.pg, stack);
@@ -277,15 +279,6 @@ impl Store {
         self.submit_move(record, vec![slot]);
     }
 
-    /// Returns whether the blocks are undamaged, and gives them the device's kind of checksum. A shard keeps its own,
-    /// which make up its digest.
-    fn renew_checksums(&self, stack: ChunkId, Run { data, checksums, .. }: &mut Run) -> bool {
-        data.as_ref().is_some_and(|data| match is_shard_stack(stack) {
-            true => first_damaged(checksums, data).is_none(),
-            false => self.superblock.checksum.convert_blocks(checksums, data),
-        })
-    }
-
     fn submit_move(&mut self, record: Record, slots: Vec<BlockSlot>) {
         // A move changes no content, so it must not stop the moves of the same block in other layers.
         let moving = std::mem::take(&mut self.moving);
@@ -297,4 +290,13 @@ impl Store {
             Err(_) => self.free_slots(slots),
         }
     }
+}
+
+/// Returns whether the blocks are undamaged, and gives them the device's kind of checksum. A shard keeps its own,
+/// which make up its digest.
+fn renew_checksums(kind: ChecksumKind, stack: ChunkId, Run { data, checksums, .. }: &mut Run) -> bool {
+    data.as_ref().is_some_and(|data| match is_shard_stack(stack) {
+        true => first_damaged(checksums, data).is_none(),
+        false => kind.convert_blocks(checksums, data),
+    })
 }
