@@ -453,7 +453,7 @@ injected_bug_tests! { run_with_pg_split;
 
 injected_bug_tests! { run_with_layers;
     l8_a_read_that_waits_only_for_its_own_layer_is_noticed: ReadByLayer within 300 from 60,
-    l9_replicas_that_differ_by_too_much_are_noticed: NoDivergenceLimit within 300 from 260,
+    l9_replicas_that_differ_by_too_much_are_noticed: NoDivergenceLimit within 300 from 205,
     l11_a_replica_that_merges_by_a_tree_of_its_own_is_noticed: MergeUnknown within 300,
     l11_a_replica_that_merges_before_the_map_is_in_force_is_noticed: MergeBeforeMap within 300 from 405,
     s10_writes_that_a_resync_forgets_after_its_precopy_are_noticed: ForgetWritesDuringPrecopy within 300,
