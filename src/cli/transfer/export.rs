@@ -144,7 +144,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
 /// Returns the server's name, and warns if the primaries must stand in for replicas that it has.
 async fn check_replicas(session: &Session, volume: &Volume, server: &str) -> Result<String, Failure> {
     let servers = mdm_read!(session, "find the server", FRESH, Admin.list_sds(list_named(FRESH, server)))?.sds;
-    let row = expect_one(servers, "server", server)?;
+    let row = expect_one(servers, "sds", server)?;
     let request = ListPgsRequest { stale: false, pool: by_id(volume.pool_id) };
     let pgs = mdm_read!(session, "list placement groups", FRESH, Admin.list_pgs(request))?.pgs;
     let lacks = |pg: &&Pg| {

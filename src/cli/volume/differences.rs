@@ -4,13 +4,14 @@ use std::time::{Duration, Instant};
 
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::{
+    health::Code,
     ids::PgId,
     pb::{Difference, DifferingRange, KeepReplicasRequest, ListDifferencesRequest},
 };
 
 use super::CommandEnv;
 use crate::{
-    cli::{help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs},
+    cli::{cluster::fetch_status, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs},
     confirm::{ConfirmArgs, run_confirmed},
     error::{Exit, Failure},
     mdm_client::{Freshness, Session},
@@ -54,8 +55,15 @@ pub(in crate::cli) struct KeepArgs {
 
 pub(super) async fn list(args: ListArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let name = args.name.unwrap_or_default();
-    let show =
-        async || env.print(&Document::List("differences", fetch(session, &name).await?.iter().map(record).collect()));
+    let show = async || {
+        // Read first, so that a comparison which ends meanwhile has its results in the list.
+        let status = fetch_status(session, Freshness::Linearizable).await?;
+        env.print(&Document::List("differences", fetch(session, &name).await?.iter().map(record).collect()))?;
+        for reason in status.reasons.iter().filter(|reason| reason.known_code() == Some(Code::ReplicasUnverified)) {
+            eprintln!("warning: the list may be incomplete: {}: {}", reason.object, reason.why);
+        }
+        Ok(())
+    };
     args.watch.repeat(show).await
 }
 

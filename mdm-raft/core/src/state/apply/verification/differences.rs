@@ -119,14 +119,20 @@ impl feature::Verification {
         let is_in_range = |difference: &&Difference| (keep.offset_bytes..end).contains(&difference.offset());
         let in_range = || self.differences_of(volume.vtree).filter(is_in_range);
         let choose = |difference: &Difference| {
-            let member = self.pgs.get(difference.pg)?.config.in_sync.iter().find(|member| member.sds == sds.id)?;
-            Some(Difference { keep: Some(member.device), ..*difference })
+            let config = &self.pgs.get(difference.pg)?.config;
+            let device = config.in_sync.iter().find(|member| member.sds == sds.id)?.device;
+            // A choice for the rest of a volume must not reverse one that is still being carried out.
+            let is_taken = difference.keep.is_some_and(|kept| kept != device && config.member(kept).is_some());
+            (!is_taken || keep.length_bytes > 0).then_some(Difference { keep: Some(device), ..*difference })
         };
         let chosen: Vec<Difference> = in_range().filter_map(choose).collect();
         if chosen.is_empty() {
             let what = match in_range().count() {
                 0 => "no replicas are known to differ there".to_owned(),
-                _ => format!("server {} has no in-sync replica of the chunks that differ there", sds.name),
+                _ => format!(
+                    "of each chunk that differs there, server {} has no in-sync replica, or another one was chosen",
+                    sds.name
+                ),
             };
             let what = format!("{what}; see `pflex volume differences`");
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));

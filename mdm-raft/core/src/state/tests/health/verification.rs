@@ -138,6 +138,20 @@ fn a_choice_covers_its_range_and_reaches_the_primaries() {
 }
 
 #[test]
+fn only_a_choice_with_a_length_replaces_one_that_is_pending() {
+    let mut world = upgraded(2);
+    world.ok(record([3, 5].map(|chunk| compared(&world, chunk, true))));
+    let mut choose = |server, offset, length| {
+        world.ok(keep(server, offset, length));
+        let all = world.state.verification().differences_after(Default::default(), 0);
+        Vec::from_iter(all.map(|difference| difference.keep.map_or(0, |device| device.0)))
+    };
+    assert_eq!(choose("s2", 5 * MIB, MIB), [0, 2]);
+    assert_eq!(choose("s1", 0, 0), [1, 2]);
+    assert_eq!(choose("s1", 5 * MIB, MIB), [1, 1]);
+}
+
+#[test]
 fn nothing_drops_a_replica_that_is_unverified_or_differs() {
     let mut world = upgraded(3);
     let mut planner = BalancerState::default();
