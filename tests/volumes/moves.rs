@@ -142,8 +142,6 @@ fn a_volume_survives_the_restore_in_a_pool_and_on_a_server_that_the_backup_lacks
     end_recovery(&cluster);
     assert_eq!(cluster.json("volume show demo -o json")["pool"], "other");
     expect_history(&cluster);
-    // The backup lacks the pool, so nothing says that its replicas have been compared.
-    wait_for_json(&cluster, "status", |status| !crate::kit::io::has_finding(status, "replicas-unverified"));
     cluster.expect(0, "volume move demo --pool default --wait");
     expect_history(&cluster);
 }

@@ -51,7 +51,9 @@ impl feature::Verification {
         if self.differences_of(vtree).len() > 0 {
             return Some(Unsettled::Differing);
         }
-        let is_unverified = self.has_content_checks() && self.pgs_of(pool).any(|pg| !pg.verification.is_done);
+        // A single replica has no other to differ from, and `status` does not report its pool.
+        let may_differ = |pg: &Pg| pg.replicas.len() > 1 && !pg.verification.is_done;
+        let is_unverified = self.has_content_checks() && self.pgs_of(pool).any(may_differ);
         is_unverified.then_some(Unsettled::Unverified)
     }
 
