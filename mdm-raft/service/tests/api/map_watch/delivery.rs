@@ -163,6 +163,10 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
     Arc::into_inner(cluster).unwrap().stop().await;
 }
 
+fn has_domain(history: &History, name: &str) -> bool {
+    history.updates().any(|update| update.domains.iter().any(|domain| domain.name == name))
+}
+
 /// Returns a client whose HTTP/2 windows fill up after a few replies.
 async fn small_window_client(api: &Endpoint) -> MapClient<tonic::transport::Channel> {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{api}")).unwrap();
@@ -174,10 +178,16 @@ async fn pending_updates_are_batched_into_one_message() {
     let cluster = Cluster::start(1).await;
     let api = cluster.members.lock().unwrap()[0].api();
     let mut history = History::default();
-    history.record(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
+    let mut live = open(&api, 0).await.unwrap();
+    history.record(live.message().await.unwrap().unwrap());
     let created: Vec<String> = (0..50).map(|n| format!("d{n}")).collect();
     for name in &created {
         cluster.create_domain(name).await.unwrap();
+    }
+    // A command is answered before its update is in the feed. Once one watcher has the last update, all are pending.
+    let mut seen = history.clone();
+    while !has_domain(&seen, &created[49]) {
+        seen.record(live.message().await.unwrap().unwrap());
     }
     let mut again = open(&api, history.newest).await.unwrap();
     while history.messages == 0 {
@@ -196,7 +206,7 @@ async fn pending_updates_are_batched_into_one_message() {
         }
     };
     let reading = async {
-        while !history.updates().any(|update| update.domains.iter().any(|domain| domain.name == more[199])) {
+        while !has_domain(&history, &more[199]) {
             history.record(again.message().await.unwrap().unwrap());
         }
     };
