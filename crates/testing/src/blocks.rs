@@ -1,5 +1,5 @@
 //! Test data as applications write it, which random bytes never are: blocks that end in their own CRC32C or have that of
-//! zeros, nearly empty blocks, blocks that begin like pflex's own structures, and blocks that recur.
+//! zeros, nearly empty blocks, images of pflex's own structures, and blocks that recur.
 //!
 //! A checker that must know which write it has read uses [`labelled`]. One that compares bytes uses [`data`].
 
@@ -10,9 +10,17 @@ pub const BLOCK: usize = 4096;
 /// Where a block has its label: clear of a structure's header at the start, and of a checksum at the end.
 const LABEL_BYTES: Range<usize> = 2048..2048 + size_of::<Label>();
 const CHECKSUM_AT: usize = BLOCK - size_of::<u32>();
-/// How pflex's structures begin, on devices, in backups and exports, and on the wire.
-const MAGICS: [&[u8]; 8] =
-    [b"pflexSDS", b"pflexJNL", b"pflexMD1", b"EFI PART", b"PFLEXVOL", b"PFLEXREP", b"PFLEXBAK", b"PFX1"];
+/// Structures that pflex has written, and the magic numbers of others: of its database, disk labels, backups and frames.
+const STRUCTURES: [&[u8]; 8] = [
+    include_bytes!("../samples/superblock"),
+    include_bytes!("../samples/journal-group"),
+    include_bytes!("../samples/export"),
+    b"pflexMD1",
+    b"EFI PART",
+    b"PFLEXREP",
+    b"PFLEXBAK",
+    b"PFX1",
+];
 /// How many different blocks recur in [`data`]. With so few, they are often equal, swapped, or back after a change.
 const RECURRING: u64 = 4;
 
@@ -27,9 +35,9 @@ pub fn labelled(label: Label) -> [u8; BLOCK] {
         0 | 1 => fill_with_noise(hash, &mut block),
         2 => {}
         3 => {
-            let magic = MAGICS[index(hash >> 8, MAGICS.len())];
-            fill_with_noise(hash, &mut block[..128]);
-            block[..magic.len()].copy_from_slice(magic);
+            let structure = STRUCTURES[index(hash >> 8, STRUCTURES.len())];
+            fill_with_noise(hash, &mut block[..64]);
+            block[..structure.len()].copy_from_slice(structure);
         }
         _ => fill_with_word(hash, &mut block),
     }
@@ -161,7 +169,7 @@ mod tests {
         assert!(count(&|block| crc32c(block) == crc32c(&self_checksummed(0))) > 80);
         assert!(count(&|block| crc32c(block) == crc32c(&[0; BLOCK])) > 30);
         assert!(count(&|block| block[..LABEL_BYTES.start] == [0; LABEL_BYTES.start]) > 10);
-        assert!(count(&|block| MAGICS.iter().any(|magic| block.starts_with(magic))) > 10);
+        assert!(count(&|block| STRUCTURES.iter().any(|structure| block.starts_with(structure))) > 10);
     }
 
     #[test]
