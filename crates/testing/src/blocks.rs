@@ -41,6 +41,8 @@ pub fn labelled(label: Label) -> [u8; BLOCK] {
         }
         _ => fill_with_word(hash, &mut block),
     }
+    // The first halves of two blocks differ too, so that a torn write shows.
+    block[LABEL_BYTES.start - size_of::<u64>()..LABEL_BYTES.start].copy_from_slice(&hash.to_le_bytes());
     block[LABEL_BYTES].copy_from_slice(label.map(u64::to_le_bytes).as_flattened());
     match (hash >> 16) % 4 {
         0 | 1 => end_with_own_checksum(&mut block),
@@ -126,11 +128,13 @@ fn fill_with_word(word: u64, block: &mut [u8; BLOCK]) {
 }
 
 fn fill_with_noise(seed: u64, bytes: &mut [u8]) {
-    let mut state = mix(seed);
-    for piece in bytes.chunks_mut(size_of::<u64>()) {
-        state = mix(state);
-        piece.copy_from_slice(&state.to_le_bytes()[..piece.len()]);
+    let mut counter = mix(seed);
+    let (words, rest) = bytes.as_chunks_mut();
+    for word in words {
+        *word = mix(counter).to_le_bytes();
+        counter = counter.wrapping_add(1);
     }
+    rest.copy_from_slice(&mix(counter).to_le_bytes()[..rest.len()]);
 }
 
 /// One step of `SplitMix64`.
@@ -168,7 +172,7 @@ mod tests {
         let count = |has_shape: &dyn Fn(&[u8; BLOCK]) -> bool| blocks.iter().filter(|block| has_shape(block)).count();
         assert!(count(&|block| crc32c(block) == crc32c(&self_checksummed(0))) > 80);
         assert!(count(&|block| crc32c(block) == crc32c(&[0; BLOCK])) > 30);
-        assert!(count(&|block| block[..LABEL_BYTES.start] == [0; LABEL_BYTES.start]) > 10);
+        assert!(count(&|block| block.starts_with(&[0; 2_000])) > 10);
         assert!(count(&|block| STRUCTURES.iter().any(|structure| block.starts_with(structure))) > 10);
     }
 
