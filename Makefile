@@ -254,7 +254,7 @@ acceptance: setup build ## kill processes under load and measure IO stalls (abou
 errands: setup build ## run random operator tasks for an hour and verify `pflex status` throughout (root)
 	@scripts/test/errands.py $(ARGS)
 
-# Also takes MDMS=5, SEED=N, TLS=1, ENCRYPTED=1, WRITEBACK=1, ERASURE=4+2, COMPRESSION=lz4, OTLP=URL and SUDO=sudo;
+# Also takes MDMS=5, SEED=N, TLS=1, ENCRYPTED=1, WRITEBACK=1, COPIES=3, ERASURE=4+2, COMPRESSION=lz4, OTLP=URL and SUDO=sudo;
 # ARGS=--help lists the workloads and nemeses. Naming the package pflex makes the harness share its build of the
 # dependencies. The runs' parent directory is created without sudo, so that later runs without root can write to it.
 chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and check it; NEMESIS=, WORKLOAD= and TIME= select
@@ -268,7 +268,7 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(if $(MDMS),--mdms "$(MDMS)") $(if $(OTLP),--otlp "$(OTLP)") $(if $(filter 1,$(TLS)),--tls) \
 	  $(if $(filter 1,$(ENCRYPTED)),--encrypted) $(if $(filter 1,$(WRITEBACK)),--writeback) \
 	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(if $(filter 1,$(RAW)),--raw) \
-	  $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
+	  $(if $(COPIES),--copies "$(COPIES)") $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
 
 # The inner runs inherit PFLEX, so they do not build it. The last test needs root too, and CI=true forbids it to skip.
 chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools, raw disks (root)
@@ -280,6 +280,7 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 	@$(MAKE) chaos MIXED=1
 	@$(MAKE) chaos WRITEBACK=1
 	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap,restore,recover
+	@$(MAKE) chaos COPIES=3
 	@$(MAKE) chaos ERASURE=2+1
 	@$(MAKE) chaos ERASURE=4+2
 	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks

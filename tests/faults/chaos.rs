@@ -86,7 +86,7 @@ fn an_abandoned_half_stops_when_it_meets_the_recovered_cluster() {
     nemeses.retain(|kind| kind.name == "recover-split" && can_run(kind.name, kind.unavailable));
     let Some(nemesis) = nemeses.pop() else { return };
     let workloads = workloads::ALL.into_iter().filter(|kind| kind.name == "registers").collect();
-    let parameters = chaos::Parameters { liveness: false, ..Default::default() };
+    let parameters = chaos::Parameters { audit: false, liveness: false, ..Default::default() };
     let verdict = run(&Options { workloads, nemeses: vec![nemesis], parameters, ..options(&scratch) });
     assert_eq!(verdict.problems(), Vec::<String>::new());
     assert!(!verdict.expectations.is_empty());
@@ -99,7 +99,7 @@ fn a_generated_fault_of_links_costs_no_more_than_switching_hosts_off() {
     nemeses.retain(|kind| kind.name == "links" && can_run(kind.name, kind.unavailable));
     let Some(nemesis) = nemeses.pop() else { return };
     // Without a plan, a client would wait for as long as the fault lasts.
-    let parameters = chaos::Parameters { liveness: false, stall_limit: STEP_TIMEOUT, sdcs: 3, ..Default::default() };
+    let parameters = chaos::Parameters { audit: false, liveness: false, stall_limit: STEP_TIMEOUT, sdcs: 3, ..Default::default() };
     let options = Options { workloads: Vec::new(), nemeses: vec![nemesis], seed: 1, parameters, ..options(&scratch) };
     let verdict = run(&options);
     assert_eq!(verdict.problems(), Vec::<String>::new());

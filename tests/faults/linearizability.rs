@@ -167,6 +167,7 @@ fn options(seed: u64, sdcs: u32, nemeses: Vec<NemesisKind>, scratch: &TempDir) -
             max_think_time: Duration::from_millis(20),
             // Generous, because a strict limit needs an otherwise idle machine.
             stall_limit: Duration::from_secs(30),
+            audit: false,
             liveness: false,
             ..Parameters::default()
         },

@@ -19,6 +19,8 @@ use pflex_jepsen::{
 
 /// The value of `--nemesis` for a run without faults.
 const NO_NEMESIS: &str = "none";
+/// Enough that each round of a default run has chunks of its own.
+const COLD_CHUNKS: u64 = 64;
 /// The other nemeses of a default run on raw disks.
 const BESIDE_RAW_DISKS: [&str; 3] = ["kill-server", "kill-all", "servers-down"];
 
@@ -96,10 +98,12 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
     if let Some(why) = args.features.raw.then(raw_disk::unavailable).flatten() {
         return Err(format!("--raw cannot be used here: {why}"));
     }
-    let mut parameters = Parameters { fault_at: args.fault_at, hosts: args.hosts, ..Parameters::default() };
+    let mut parameters =
+        Parameters { fault_at: args.fault_at, hosts: args.hosts, cold_chunks: COLD_CHUNKS, ..Parameters::default() };
     let mut workloads = Vec::new();
     if let Some(check) = args.nemesis.iter().find(|name| acceptance::is_check(name)) {
-        let has_variant = !args.features.names().is_empty() || args.features.erasure.is_some();
+        let has_variant =
+            !args.features.names().is_empty() || args.features.erasure.is_some() || args.features.copies.is_some();
         if args.nemesis.len() > 1 || !args.workload.is_empty() || has_variant || args.mdms != "3" {
             return Err(format!("{check} has its own load and cluster; give no other nemesis, workload or variant"));
         }
@@ -220,6 +224,7 @@ fn repeat_command(options: &Options, with_sudo: bool) -> String {
     let workloads: Vec<_> = options.workloads.iter().map(|kind| kind.name).collect();
     let nemeses: Vec<_> = options.nemeses.iter().map(|kind| kind.name).collect();
     let mut features: String = options.features.names().iter().map(|name| name.to_uppercase() + "=1 ").collect();
+    features.extend(options.features.copies.map(|copies| format!("COPIES={copies} ")));
     features.extend(options.features.erasure.map(|scheme| format!("ERASURE={scheme} ")));
     features.extend(options.features.compression.map(|compression| format!("COMPRESSION={} ", compression.name())));
     let load = match nemeses.iter().any(|name| acceptance::is_check(name)) {

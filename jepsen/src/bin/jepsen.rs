@@ -123,8 +123,6 @@ fn options(args: &Args) -> Options {
             blocks: args.blocks,
             max_think_time: Duration::from_millis(args.think_ms),
             stall_limit: Duration::from_millis(args.stall_ms),
-            // Partition scenarios test availability, so one final read suffices.
-            read_each_replica: args.check.is_empty(),
             ..Parameters::default()
         },
     }

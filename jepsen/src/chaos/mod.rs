@@ -4,6 +4,7 @@
 //! which combines them.
 
 pub mod command;
+mod faults;
 mod grpc;
 pub mod journal;
 mod leader_watch;
@@ -18,6 +19,7 @@ mod truth;
 mod verdict;
 pub mod workloads;
 
+pub use faults::Faults;
 pub use metadata_gate::MetadataGate;
 pub use options::{Options, Parameters};
 pub use run::{RunError, run};

@@ -62,8 +62,10 @@ pub struct Parameters {
     pub stall_limit: Duration,
     /// How long the load of an acceptance check runs before its fault.
     pub fault_at: Duration,
-    /// Whether the registers are finally read with each server down in turn.
-    pub read_each_replica: bool,
+    /// The size of each workload's cold data. A round of faults uses two chunks.
+    pub cold_chunks: u64,
+    /// Whether everything is finally read from each replica alone.
+    pub audit: bool,
     /// Whether the liveness checks run.
     pub liveness: bool,
 }
@@ -80,7 +82,8 @@ impl Default for Parameters {
             max_think_time: Duration::from_millis(75),
             stall_limit: Duration::from_secs(4),
             fault_at: Duration::from_secs(20),
-            read_each_replica: false,
+            cold_chunks: 8,
+            audit: true,
             liveness: true,
         }
     }

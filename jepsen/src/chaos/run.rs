@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::Path,
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -16,18 +16,16 @@ use super::{
     journal::{self, Event, Journal},
     leader_watch::LeaderWatch,
     liveness,
-    nemeses::{Nemesis, Round, acceptance, coded, steps},
+    nemeses::{Nemesis, Round, acceptance, audit, coded},
     stability::{self, Elections, Sample},
     truth::{BlockedIoWatch, Truth},
-    workloads::{Checked, Context, SATURATION, Workload, WorkloadKind},
+    workloads::{Checked, Context, SATURATION, Workload, WorkloadKind, registers},
 };
 use crate::{
-    cluster::{Cluster, ClusterError, ClusterSpec, Role},
+    cluster::{Cluster, ClusterError, ClusterSpec},
     command_line::print_note,
 };
 
-/// Timeout for the cluster to detect a killed server; far longer than detection should take.
-const DETECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the cluster to become healthy after a round. Generous: only a cluster that never heals is a violation.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(240);
 /// The fault-free time before each round, in ms.
@@ -119,12 +117,11 @@ fn run_on(
         access: cluster.access(),
         journal: Arc::clone(&journal),
         gate: MetadataGate::default(),
-        faults_have_begun: Arc::default(),
+        faults: Arc::default(),
         seed: options.seed,
         dir: dir.to_owned(),
         parameters: options.parameters,
         registers: Arc::default(),
-        cold: Arc::default(),
         pflex: std::path::absolute(&options.pflex)?,
     };
     let leader_watch = LeaderWatch::start(&context.access, &journal);
@@ -147,30 +144,21 @@ fn run_on(
     let result = seal_archive(&round)
         .and_then(|()| start_workloads(&round, &mut running))
         .and_then(|()| convert_devices(&round))
-        .and_then(|()| inject(&mut round, nemeses, &mut verdict))
-        .and_then(|()| read_without_parity(&mut round, &mut verdict.failures))
-        .and_then(|()| read_each_replica(&mut round, &mut verdict.failures).map_err(|error| error.to_string()));
+        .and_then(|()| inject(&mut round, nemeses, &mut verdict));
     verdict.failures.extend(blocked_io.finish());
-    let healthy = match result {
-        // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
-        result if stop() => {
-            journal.note(result.map_or_else(|why| format!("interrupted: {why}"), |()| "interrupted".to_owned()));
-            false
-        }
-        Ok(()) => true,
-        Err(why) => {
-            verdict.failures.push(why);
-            save_status(cluster, dir);
-            false
-        }
-    };
-    if !healthy {
-        context.faults_have_begun.store(true, Ordering::SeqCst);
-        // Without this, blocked clients would wait for their timeouts.
-        cluster.kill_all()?;
-    }
+    let mut healthy = conclude(&mut round, result, &mut verdict)?;
     journal.note("the faults are over");
+    // The final writes of `registers` would replace a stale block before the audit reads it.
+    let registers: Vec<_> = running.extract_if(.., |(name, _)| *name == registers::NAME).collect();
+    if healthy && let Some(registers) = context.registers.get() {
+        registers.stop_clients();
+    }
     verdict.workloads = finish(running, healthy);
+    if healthy {
+        let result = audit(&mut round, &mut verdict);
+        healthy = conclude(&mut round, result, &mut verdict)?;
+    }
+    verdict.workloads.extend(finish(registers, healthy));
     if healthy && !stop() {
         if options.parameters.liveness {
             verdict.liveness = liveness::check(cluster, &journal);
@@ -180,6 +168,25 @@ fn run_on(
     drop(leader_watch);
     journal.flush()?;
     Ok(verdict)
+}
+
+/// Records the result of a part of the run, and returns whether the run continues. If not, the cluster is killed.
+fn conclude(round: &mut Round<'_>, result: Result<(), String>, verdict: &mut Verdict) -> Result<bool, ClusterError> {
+    match result {
+        // An interrupt fails the round's waits, and may leave its fault in place until the cluster is removed.
+        result if (round.stop)() => {
+            round.journal.note(result.map_or_else(|why| format!("interrupted: {why}"), |()| "interrupted".to_owned()));
+        }
+        Ok(()) => return Ok(true),
+        Err(why) => {
+            verdict.failures.push(why);
+            save_status(round.cluster, &round.context.dir);
+        }
+    }
+    round.context.faults.begin();
+    // Without this, blocked clients would wait for their timeouts.
+    round.cluster.kill_all()?;
+    Ok(false)
 }
 
 /// In a coded pool, proves that data is sealed before any fault.
@@ -254,7 +261,7 @@ fn inject(
             }
             print_note(format!("{:>5} s  {name}", started.elapsed().as_secs()));
             round.journal.record(Event::FaultBegin { nemesis: (*name).to_owned() });
-            context.faults_have_begun.store(true, Ordering::SeqCst);
+            context.faults.begin();
             let result = nemesis.round(round);
             round.journal.record(Event::FaultEnd);
             let expectations = round.expectations.drain(..);
@@ -263,6 +270,7 @@ fn inject(
             let ended = Instant::now();
             let stuck = |error| format!("{name}: the cluster did not recover: {error}");
             recover(round, failures).map_err(stuck)?;
+            context.faults.end();
             round.check_truth(&[]).map_err(|error| format!("{name}: after healing: {error}"))?;
             if is_saturated && ended.elapsed() < AFTERMATH {
                 round.hold(AFTERMATH.saturating_sub(ended.elapsed()));
@@ -273,37 +281,18 @@ fn inject(
     Ok(())
 }
 
-/// In a coded pool, reads the data with m servers down. It precedes the final scrub, which would replace lost shards.
-fn read_without_parity(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), String> {
-    if round.options.features.erasure.is_none() || round.is_last() {
+/// Reads everything from each replica alone. It precedes the final scrub, which would replace lost shards.
+fn audit(round: &mut Round<'_>, verdict: &mut Verdict) -> Result<(), String> {
+    if !round.options.parameters.audit || (round.stop)() {
         return Ok(());
     }
-    print_note("reading the data with as many servers down as the pool survives");
-    round.journal.record(Event::FaultBegin { nemesis: "servers-down".to_owned() });
-    round.context.faults_have_begun.store(true, Ordering::SeqCst);
-    let result = coded::final_reads(round);
+    print_note("reading all volumes and snapshots from each replica alone");
+    round.journal.record(Event::FaultBegin { nemesis: "audit".to_owned() });
+    let result = audit::run(round);
     round.journal.record(Event::FaultEnd);
-    failures.extend(result.map_err(|error| format!("the final reads: {error}"))?);
-    recover(round, failures).map_err(|error| format!("the cluster did not recover from the final reads: {error}"))
-}
-
-/// Kills each server in turn and reads every register. The clients stop first: a write would repair a stale replica.
-fn read_each_replica(round: &mut Round<'_>, failures: &mut Vec<String>) -> Result<(), ClusterError> {
-    let is_wanted = round.options.parameters.read_each_replica && !round.is_last();
-    let Some(registers) = round.context.registers.get().filter(|_| is_wanted) else { return Ok(()) };
-    registers.stop_clients();
-    failures.extend(registers.final_reads("on a healthy cluster"));
-    for server in round.cluster.processes_of(Role::Sds) {
-        steps::kill(round, server)?;
-        // Until the failure is detected the cluster reports healthy, even after the restart, and the next server would
-        // be killed before this one has recovered.
-        let missed =
-            || ClusterError::Unexpected(format!("{server} was killed, but the cluster reports itself healthy"));
-        round.cluster.wait_for(DETECTION_TIMEOUT, || round.cluster.health().err().ok_or_else(missed), round.stop)?;
-        failures.extend(registers.final_reads(&format!("with {server} down")));
-        round.cluster.up()?;
-    }
-    Ok(())
+    verdict.expectations.extend(round.expectations.drain(..).map(|(text, is_met)| (format!("audit: {text}"), is_met)));
+    result.map_err(|error| format!("audit: {error}"))?;
+    recover(round, &mut verdict.failures).map_err(|error| format!("audit: the cluster did not recover: {error}"))
 }
 
 /// Waits until the cluster is healthy. A process that exits meanwhile is a failure, and is restarted.

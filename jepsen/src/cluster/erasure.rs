@@ -23,7 +23,9 @@ pub struct Scheme {
 #[derive(Debug, Deserialize)]
 pub(crate) struct Placement {
     pub(crate) id: String,
-    copies: Vec<String>,
+    pub(crate) copies: Vec<String>,
+    #[serde(default)]
+    pub(crate) in_sync: Vec<String>,
     /// By position. Empty in a replicated pool.
     #[serde(default)]
     pub(crate) holders: Vec<String>,

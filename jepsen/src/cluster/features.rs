@@ -11,7 +11,7 @@ use super::{Cluster, ClusterError, Process, Role, Scheme, failed};
 /// The volume key file, in the cluster's directory.
 pub(super) const KEY_FILE: &str = "volumes.key";
 
-/// The features to use. All but erasure coding need separate hosts: `pflex up` sets up none of them, and the loopback
+/// The features to use. All but copies and erasure coding need separate hosts: `pflex up` sets up none of them, and the loopback
 /// has no TLS.
 #[derive(clap::Args, Clone, Copy, Default, Debug)]
 pub struct Features {
@@ -33,6 +33,9 @@ pub struct Features {
     /// Give the servers simulated raw disks, with slow discards, bad sectors and torn writes (needs root).
     #[arg(long, conflicts_with_all = ["converted", "mixed", "writeback", "encrypted", "tls"])]
     pub raw: bool,
+    /// The number of copies of the default pool [default: 2].
+    #[arg(long, conflicts_with = "erasure", value_parser = clap::value_parser!(u32).range(2..=3))]
+    pub copies: Option<u32>,
     /// Make the default pool a coded one, on k+2m servers, and add the workload `cold`.
     #[arg(long, value_name = "K+M", conflicts_with_all = ["converted", "mixed"])]
     pub erasure: Option<Scheme>,
@@ -79,6 +82,11 @@ impl Features {
             ("raw", self.raw),
         ];
         all.into_iter().filter_map(|(name, is_used)| is_used.then_some(name)).collect()
+    }
+
+    /// Returns the number of copies of a replicated pool.
+    pub fn copies(self) -> u32 {
+        self.copies.unwrap_or(2)
     }
 
     /// Whether a server's device has its metadata in `sds_local.db` throughout the run.

@@ -33,6 +33,7 @@ use std::{
 
 pub use access::Access;
 pub use admin_cli_runner::Admin;
+pub(crate) use erasure::Placement;
 pub use erasure::Scheme;
 pub use error::ClusterError;
 pub(crate) use error::failed;
@@ -69,7 +70,7 @@ pub struct ClusterSpec {
     pub device_gib: u64,
     /// Whether each process gets its own network namespace, so that links between them can be broken.
     pub hosts: bool,
-    /// The optional features. All but erasure coding need `hosts`.
+    /// The optional features. All but copies and erasure coding need `hosts`.
     pub features: Features,
     /// The OTLP endpoint to which the daemons send their telemetry, if any.
     pub otlp: Option<String>,
@@ -140,6 +141,9 @@ impl Cluster {
 
     /// Applies the settings of a new cluster.
     fn configure(&self) -> Result<(), ClusterError> {
+        if let Some(copies) = self.spec.features.copies {
+            self.expect("pool set-copies default --yes --wait --timeout 4m", &[&copies.to_string()])?;
+        }
         if let Some(compression) = self.spec.features.compression {
             self.expect("pool set-compression default", &[compression.name()])?;
         }

@@ -4,6 +4,7 @@
 //! losing data. So every violation is a bug.
 
 pub mod acceptance;
+pub(super) mod audit;
 mod cluster_changes;
 pub(super) mod coded;
 mod disk;

@@ -96,6 +96,16 @@ pub(crate) fn hold_down(round: &mut Round<'_>, down: &[Process], range: Range<u6
     if duration >= DETECTABLE { round.check_truth(down) } else { Ok(()) }
 }
 
+/// Lists processes for a message.
+pub(crate) fn names(processes: &[Process]) -> String {
+    processes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+/// Repeats a command until it succeeds.
+pub(crate) fn run(round: &Round<'_>, command: &str) -> Result<(), ClusterError> {
+    round.cluster.wait_while_running(STEP_TIMEOUT, || round.cluster.expect(command, &[])).map(drop)
+}
+
 /// Kills a process with SIGKILL.
 pub(crate) fn kill(round: &mut Round<'_>, process: Process) -> Result<(), ClusterError> {
     round.journal.note(format!("kill {process}"));

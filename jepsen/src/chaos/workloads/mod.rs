@@ -1,6 +1,7 @@
 //! The workloads of a chaos run. Each has its own clients, its own volumes and its own checker.
 //!
-//! A workload names its volumes with its own name as a prefix, and leaves other volumes alone.
+//! A workload names its volumes with its own name as a prefix, and leaves other volumes alone. It keeps cold data, which
+//! is written during a fault and never again, and it leaves its volumes for the audit.
 
 mod backup;
 pub mod cold;
@@ -17,13 +18,13 @@ pub(super) mod support;
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, Weak, atomic::AtomicBool},
+    sync::{Arc, OnceLock},
 };
 
 pub use saturation::NAME as SATURATION;
 use serde::{Deserialize, Serialize};
 
-use super::{MetadataGate, Parameters, journal::Journal};
+use super::{Faults, MetadataGate, Parameters, journal::Journal};
 use crate::cluster::Access;
 
 /// All workloads of a default run.
@@ -64,8 +65,8 @@ pub struct Context {
     pub journal: Arc<Journal>,
     /// Must be held during each change of metadata.
     pub gate: MetadataGate,
-    /// Set before the first fault. Until then nothing excuses an IO error.
-    pub faults_have_begun: Arc<AtomicBool>,
+    /// Whether a fault is in progress.
+    pub faults: Arc<Faults>,
     /// Determines the workload's random choices.
     pub seed: u64,
     /// The run's directory, for the workload's own files.
@@ -76,8 +77,6 @@ pub struct Context {
     pub parameters: Parameters,
     /// Set by the `registers` workload, through which the run and the scenarios observe block IO.
     pub(super) registers: Arc<OnceLock<Arc<registers::Registers>>>,
-    /// Set by the `cold` workload, which pauses while the run holds the lock.
-    pub(super) cold: Arc<OnceLock<Weak<Mutex<cold::Session>>>>,
 }
 
 /// A workload whose clients are running.

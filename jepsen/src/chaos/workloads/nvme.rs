@@ -8,11 +8,11 @@ use std::{collections::VecDeque, fs, net::SocketAddr, sync::Arc, thread, time::D
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     Checked, Context, Workload, WorkloadKind,
-    support::{BLOCK, Client, Halt, Threaded, decode, encode},
+    support::{BLOCK, Client, ColdData, Halt, Medium, Threaded, decode, encode},
 };
 use crate::{
     chaos::{journal::Outcome, truth::Interruption},
@@ -36,6 +36,10 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const THINK_TIME: Duration = Duration::from_millis(20);
 /// The chance that a write is abandoned at once.
 const ABANDON_CHANCE: f64 = 0.01;
+/// In blocks.
+const LONGEST_COLD_WRITE: usize = 2;
+/// Well within the gateway's limit for one command.
+const TRANSFER_BYTES: usize = 128 << 10;
 const MAX_ABANDONED: usize = 4;
 /// A gateway's port, relative to its SDC's control port.
 const PORT_DISTANCE: u16 = 4;
@@ -61,7 +65,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let host = Host { nqn: format!("nqn.2014-08.com.example:{NAME}"), timeout: Some(TIMEOUT), ..Host::default() };
     // The nemesis `restore` would lose its secrets.
     run(format!("host create {NAME} --nqn {} --no-auth", host.nqn))?;
-    run(format!("volume create {NAME} --size {} {}", BLOCKS * CHUNK, context.access.volume_flags()))?;
+    let bytes = BLOCKS * CHUNK + ColdData::bytes(context);
+    run(format!("volume create {NAME} --size {bytes} {}", context.access.volume_flags()))?;
     run(format!("volume map {NAME} {NAME}"))?;
     let client = Client::new(context, NAME);
     let phase = Arc::clone(&client.phase);
@@ -88,6 +93,7 @@ impl MultipathHost {
     fn run(&mut self) -> Result<(), Halt> {
         self.client.context.access.enter_network().map_err(|error| Halt::GaveUp(error.to_string()))?;
         let mut random = ChaCha8Rng::seed_from_u64(self.client.context.seed);
+        let mut cold = ColdData::fill(&self.client.context.clone(), BLOCKS * CHUNK, LONGEST_COLD_WRITE, self)?;
         let mut value = 0;
         while self.client.phase.is_running() {
             let block = random.random_range(0..BLOCKS);
@@ -99,11 +105,13 @@ impl MultipathHost {
                 value += 1;
             }
             self.write(block, value)?;
+            cold.step(self)?;
             thread::sleep(THINK_TIME);
         }
         (0..BLOCKS).try_for_each(|block| self.verify(block))?;
+        cold.verify(self)?;
         self.check_findings()?;
-        self.client.delete_all(NAME)?;
+        self.client.phase.retry(|| self.client.remove("unmap", &format!("volume unmap {NAME} {NAME} --yes")))?;
         self.client.phase.retry(|| self.client.remove("remove-host", &format!("host remove {NAME} --yes")))
     }
 
@@ -179,5 +187,29 @@ impl MultipathHost {
         self.abandoned.push_front(self.controller.take()?.abandon());
         self.abandoned.truncate(MAX_ABANDONED);
         self.abandoned.front_mut().map(|(_, io)| io)
+    }
+}
+
+impl Medium for MultipathHost {
+    fn write(&mut self, offset: u64, data: &[u8]) -> Result<bool, Halt> {
+        let invoke = self.client.invoke("cold-write", json!([offset, data.len()]));
+        for (at, piece) in (offset..).step_by(TRANSFER_BYTES).zip(data.chunks(TRANSFER_BYTES)) {
+            self.on_any_path(|io| io.write(1, at, piece))?;
+        }
+        self.client.complete(invoke, Outcome::Ok, Value::Null);
+        // That an abandoned command never lands late is what this workload checks.
+        Ok(false)
+    }
+
+    fn read(&mut self, offset: u64, length: usize) -> Result<Vec<u8>, Halt> {
+        let invoke = self.client.invoke("cold-read", json!([offset, length]));
+        let mut data = Vec::with_capacity(length);
+        while data.len() < length {
+            let at = offset + data.len() as u64;
+            let piece = TRANSFER_BYTES.min(length - data.len());
+            data.extend(self.on_any_path(|io| io.read(1, at, piece))?);
+        }
+        self.client.complete(invoke, Outcome::Ok, Value::Null);
+        Ok(data)
     }
 }

@@ -44,7 +44,7 @@ pub fn is_check(name: &str) -> bool {
 /// Adapts a run to a check.
 pub fn parameters(check: &str, run: Parameters) -> Parameters {
     let device_gib = if check == "acceptance-full" { 1 } else { 16 };
-    Parameters { servers: 3, sdcs: 1, device_gib, liveness: false, ..run }
+    Parameters { servers: 3, sdcs: 1, device_gib, audit: false, liveness: false, ..run }
 }
 
 const fn mounting(kind: NemesisKind) -> NemesisKind {

@@ -1,4 +1,4 @@
-//! The nemeses that only a coded pool has, and the checks with which every run on one begins and ends.
+//! The nemeses that only a coded pool has, and the archive with which every run on one begins.
 
 mod archive;
 mod lost_disks;
@@ -7,11 +7,11 @@ mod servers_down;
 use serde::Deserialize;
 
 pub(in crate::chaos) use archive::create as create_archive;
-pub(in crate::chaos) use servers_down::final_reads;
+pub(super) use servers_down::without_servers;
 
 use super::{
     NemesisKind, Round,
-    steps::{STEP_TIMEOUT, kind},
+    steps::{STEP_TIMEOUT, kind, run},
 };
 use crate::{
     chaos::liveness::query,
@@ -38,11 +38,6 @@ fn pool(cluster: &Cluster) -> Result<Pool, ClusterError> {
 
 fn scheme(round: &Round<'_>) -> Result<Scheme, ClusterError> {
     round.options.features.erasure.ok_or_else(|| ClusterError::Unexpected("it needs a coded pool".to_owned()))
-}
-
-/// Repeats a command until it succeeds.
-fn run(round: &Round<'_>, command: &str) -> Result<(), ClusterError> {
-    round.cluster.wait_while_running(STEP_TIMEOUT, || round.cluster.expect(command, &[])).map(drop)
 }
 
 /// Waits until the pool says that it survives a number of further failures that `is_expected`.

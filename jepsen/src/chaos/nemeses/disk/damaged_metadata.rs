@@ -4,6 +4,7 @@
 //! A damaged row is only found when it is read. So the round scrubs until no replica leaves for one any more; otherwise
 //! it could meet a later fault of the other replica.
 
+use pflex_testing::blocks;
 use rand::{RngExt as _, SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 use serde_json::Value;
@@ -49,7 +50,7 @@ impl Nemesis for DamagedMetadata {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         let open = || NbdClient::open(self.client.clone(), CANARY, TIMEOUT).map_err(failed("open the canary"));
         let (mut disk, stamp) = (round.cluster.wait_while_running(TIMEOUT, open)?, round.random.random::<u64>());
-        let content = |chunk: u64| (stamp ^ chunk).to_le_bytes().repeat(BLOCK_BYTES / size_of::<u64>());
+        let content = |chunk: u64| blocks::data(stamp ^ chunk, BLOCK_BYTES);
         for chunk in 0..CANARY_CHUNKS {
             disk.write(chunk * UNIT_BYTES, &content(chunk), true).map_err(failed("write the canary"))?;
         }

@@ -16,12 +16,12 @@ use rand::RngExt as _;
 use serde_json::Value;
 
 use super::{
-    super::{Nemesis, NemesisKind, Round},
+    super::{Nemesis, NemesisKind, Round, steps},
     TIMEOUT,
     disks::Disks,
     failed,
     file_system::FileSystem,
-    victims::{Victims, names},
+    victims::Victims,
     wait_until,
 };
 use crate::{
@@ -66,7 +66,7 @@ impl Nemesis for FullDisk {
                 Ok((round.stop)() || query(round.cluster, "status").is_ok_and(|status| reports_full_mdm(&status)))
             })?;
         }
-        round.journal.note(format!("fill the disk of {} completely", names(&victims)));
+        round.journal.note(format!("fill the disk of {} completely", steps::names(&victims)));
         for _ in 0..round.random.random_range(FULL_POLLS) {
             victims.iter().try_for_each(|victim| disks.of(*victim).fill(0))?;
             round.hold(POLL_INTERVAL);

@@ -4,8 +4,7 @@ use std::fs;
 
 use super::{
     super::{Nemesis, NemesisKind, Round, steps},
-    failed,
-    victims::{self, names},
+    failed, victims,
 };
 use crate::cluster::{ClusterError, Process};
 
@@ -31,7 +30,7 @@ impl Nemesis for LostBootDisk {
         }
         self.rounds += 1;
         steps::restarting(round, &servers, |round| {
-            round.journal.note(format!("kill {}, and delete the data directory", names(&servers)));
+            round.journal.note(format!("kill {}, and delete the data directory", steps::names(&servers)));
             servers.iter().try_for_each(|server| round.cluster.kill(*server))?;
             servers.iter().try_for_each(|server| erase(round, *server))?;
             steps::hold_ms(round, 0..3_000);

@@ -5,10 +5,10 @@ use std::{cell::RefCell, rc::Rc, time::Duration};
 use rand::RngExt as _;
 
 use super::{
-    super::{Nemesis, NemesisKind, Round},
+    super::{Nemesis, NemesisKind, Round, steps},
     disks::Disks,
     file_system::FileSystem,
-    victims::{Victims, names},
+    victims::Victims,
 };
 use crate::cluster::ClusterError;
 
@@ -37,7 +37,7 @@ impl Nemesis for PowerCut {
         let victims = ORDER[self.rounds % ORDER.len()].choose(round)?;
         self.rounds += 1;
 
-        round.journal.note(format!("cut the power of {}", names(&victims)));
+        round.journal.note(format!("cut the power of {}", steps::names(&victims)));
         // Pausing stops all victims at the same moment. They are dead before their disks fail, as in a real power cut.
         victims.iter().try_for_each(|victim| round.cluster.pause(*victim))?;
         victims.iter().try_for_each(|victim| round.cluster.kill(*victim))?;

@@ -11,10 +11,10 @@ use std::{
 use rand::RngExt as _;
 
 use super::{
-    super::{Nemesis, NemesisKind, Round},
+    super::{Nemesis, NemesisKind, Round, steps},
     disks::Disks,
     file_system::FileSystem,
-    victims::{Victims, names},
+    victims::Victims,
 };
 use crate::cluster::ClusterError;
 
@@ -49,7 +49,7 @@ impl Nemesis for SlowDisk {
         let stall_ms = if round.random.random() { LONG_STALL_MS } else { SHORT_STALL_MS };
         // Drawn once, because the number of stalls depends on timing and must not affect the seed's later choices.
         let [stall, between] = [stall_ms, BETWEEN_STALLS_MS].map(|ms| round.random.random_range(ms));
-        round.journal.note(format!("stall the disk of {} for {stall} ms at a time", names(&victims)));
+        round.journal.note(format!("stall the disk of {} for {stall} ms at a time", steps::names(&victims)));
         let started = Instant::now();
         while started.elapsed() < ROUND && !(round.stop)() {
             let frozen = victims.iter().map(|victim| disks.of(*victim).freeze()).collect::<Result<Vec<_>, _>>()?;

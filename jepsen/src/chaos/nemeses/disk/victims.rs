@@ -47,8 +47,3 @@ fn leader(round: &Round<'_>) -> Result<Process, ClusterError> {
         round.cluster.leader()
     })
 }
-
-/// Lists processes for a note in the journal.
-pub(super) fn names(processes: &[Process]) -> String {
-    processes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
-}

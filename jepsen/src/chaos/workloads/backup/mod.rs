@@ -15,7 +15,7 @@ use serde::Deserialize;
 
 use super::{
     Checked, Context, Workload, WorkloadKind,
-    support::{Chain, Client, Halt, Image, Threaded},
+    support::{Chain, Client, Halt, Threaded},
 };
 
 pub(super) const KIND: WorkloadKind = WorkloadKind {
@@ -54,7 +54,7 @@ fn run(client: &Client, chain: &Chain) -> Checked {
         Rounds { client, chain, random, kept: Vec::new(), deleted: Vec::new(), history: Vec::new(), copies: 0 };
     let result = chain.write_during(|| rounds.run());
     let mut checked = checker::check(&rounds.history, result.is_ok());
-    for halt in [result, tear_down(client)].into_iter().filter_map(Result::err) {
+    for halt in [result, chain.verify(), tear_down(client)].into_iter().filter_map(Result::err) {
         halt.report(&mut checked);
     }
     checked
@@ -62,7 +62,7 @@ fn run(client: &Client, chain: &Chain) -> Checked {
 
 fn tear_down(client: &Client) -> Result<(), Halt> {
     jobs::finish_all(client)?;
-    client.delete_all(NAME)?;
+    client.delete_all(COPY_PREFIX)?;
     client.phase.retry(|| client.remove("tear-down", &format!("backup target remove {TARGET} --yes")))
 }
 
@@ -127,7 +127,7 @@ impl Rounds<'_> {
                 break names;
             }
         };
-        let image = Image::read(self.client, &names)?;
+        let image = self.chain.read(self.client, &names)?;
         self.history.push(Event::Restored(backup.clone(), image));
         self.client.delete_all(COPY_PREFIX)
     }

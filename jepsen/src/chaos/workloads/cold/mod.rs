@@ -6,17 +6,13 @@
 mod model;
 mod session;
 
-use std::{
-    sync::{Arc, Mutex},
-    thread,
-    time::Duration,
-};
+use std::{sync::Arc, thread, time::Duration};
 
-pub(crate) use session::Session;
+use session::Session;
 
 use super::{
     Context, Workload, WorkloadKind,
-    support::{Client, Threaded},
+    support::{Client, ColdData, Threaded},
 };
 
 /// The workload.
@@ -30,28 +26,25 @@ pub const KIND: WorkloadKind = WorkloadKind {
 const NAME: &str = "cold";
 /// With the volume's size, this leaves each chunk alone for several seconds.
 const PAUSE: Duration = Duration::from_millis(100);
+/// In blocks.
+const LONGEST_COLD_WRITE: usize = 24;
 
 fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let client = Client::new(context, NAME);
+    let mut session = Session::create(client.clone())?;
+    let cold = ColdData::spawn(client.numbered(1), NAME, session::BYTES, LONGEST_COLD_WRITE);
     let phase = Arc::clone(&client.phase);
-    let session = Arc::new(Mutex::new(Session::create(client)?));
-    context.cold.get_or_init(|| Arc::downgrade(&session));
-    let thread = thread::spawn({
-        let phase = Arc::clone(&phase);
-        move || {
-            let lock = || session.lock().expect("no code panics while it holds this lock");
-            let mut result = Ok(());
-            while result.is_ok() && phase.is_running() {
-                result = lock().step();
-                thread::sleep(PAUSE);
-            }
-            let result = result.and_then(|()| phase.retry(|| lock().read_everything()));
-            let mut checked = std::mem::take(&mut lock().checked);
-            if let Err(halt) = result {
-                halt.report(&mut checked);
-            }
-            checked
+    let thread = thread::spawn(move || {
+        let mut result = Ok(());
+        while result.is_ok() && client.phase.is_running() {
+            result = session.step();
+            thread::sleep(PAUSE);
         }
+        if let Err(halt) = result.and_then(|()| client.phase.retry(|| session.read_everything())) {
+            halt.report(&mut session.checked);
+        }
+        cold.finish(&mut session.checked);
+        session.checked
     });
     Ok(Box::new(Threaded { phase, thread }))
 }

@@ -8,17 +8,19 @@ use rand_chacha::ChaCha8Rng;
 use super::{NAME, model::Model};
 use crate::chaos::workloads::{
     Checked,
-    support::{BLOCK, Client, Disk, Halt},
+    support::{BLOCK, Client, ColdData, Disk, Halt},
 };
 
 const CHUNKS: u64 = 24;
 const CHUNK_BLOCKS: u64 = 256;
+/// The size of the part of the volume that the session changes.
+pub(super) const BYTES: u64 = CHUNKS * CHUNK_BLOCKS * BLOCK;
 const MAX_SNAPSHOTS: usize = 2;
 /// One damaged stripe fails many reads, of which a few are enough to find it.
 const MAX_VIOLATIONS: usize = 8;
 const SDC: &str = "sdc1";
 
-pub(crate) struct Session {
+pub(super) struct Session {
     client: Client,
     random: ChaCha8Rng,
     disk: Option<Disk>,
@@ -33,7 +35,7 @@ impl Session {
     pub(super) fn create(client: Client) -> Result<Self, String> {
         let set_up = |words: String| client.change("set-up", &words).map_err(|error| error.to_string());
         let (blocks, flags) = (CHUNKS * CHUNK_BLOCKS, client.context.access.volume_flags());
-        set_up(format!("volume create {NAME} --size {} {flags}", blocks * BLOCK))?;
+        set_up(format!("volume create {NAME} --size {} {flags}", BYTES + ColdData::bytes(&client.context)))?;
         set_up(format!("volume map {NAME} {SDC} --wait"))?;
         Ok(Self {
             random: ChaCha8Rng::seed_from_u64(client.context.seed.wrapping_add(6_007)),
@@ -68,7 +70,7 @@ impl Session {
     }
 
     /// Reads the volume and its snapshots once. Wrong data is recorded as a violation; the error is a failed request.
-    pub(crate) fn read_everything(&mut self) -> Result<(), String> {
+    pub(super) fn read_everything(&mut self) -> Result<(), String> {
         let snapshots = self.snapshots.iter().filter_map(|(name, model)| Some((name.as_str(), model.as_ref()?)));
         let mut all = [(NAME, &self.model)].into_iter().chain(snapshots);
         all.try_for_each(|(name, model)| read_volume(&self.client, name, model, &mut self.checked))

@@ -42,6 +42,8 @@ const NAME: &str = "filesystem";
 const VOLUME: &str = "filesystem-ext4";
 /// Keeps the load light.
 const OPERATION_INTERVAL: Duration = Duration::from_millis(50);
+/// During a fault, one operation in so many extends a cold file, so that the file grows throughout a short fault.
+const COLD_EVERY: u64 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn unavailable() -> Option<String> {
@@ -123,7 +125,9 @@ impl Load {
         let ext4 = self.mount(device)?;
         let (mut model, mut random) = (Model::default(), ChaCha8Rng::seed_from_u64(self.client.context.seed));
         for value in (1..).take_while(|_| self.client.phase.is_running()) {
-            let operation = model.choose(&mut random, value);
+            let fault = self.client.context.faults.current().filter(|_| value % COLD_EVERY == 0);
+            let cold = fault.and_then(|fault| model.extend_cold(fault, value));
+            let operation = cold.unwrap_or_else(|| model.choose(&mut random, value));
             self.execute(&ext4, &model, &operation)?;
             model.apply(&operation);
             thread::sleep(OPERATION_INTERVAL);

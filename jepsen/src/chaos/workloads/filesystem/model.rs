@@ -8,6 +8,12 @@ use serde::Serialize;
 
 const MAX_FILES: u32 = 24;
 const MAX_FILE_BLOCKS: u64 = 48;
+/// The prefix of the files that are written during one fault, and then only read.
+const COLD: &str = "cold";
+/// More than an inode holds, so that ext4 needs an extent block, which ends in its own CRC32C.
+const COLD_EXTENTS: u64 = 6;
+/// Enough for an hour of faults, in a third of the volume.
+const MAX_COLD_FILES: u64 = 384;
 
 /// An operation on the files. Each change ends with an fsync.
 #[derive(Clone, Debug, Serialize)]
@@ -61,15 +67,29 @@ impl Model {
     /// Chooses a valid operation. `value` must be unique and not 0.
     pub(super) fn choose(&self, random: &mut ChaCha8Rng, value: u64) -> Operation {
         let any = format!("file{}", random.random_range(0..MAX_FILES));
-        let existing = self.0.iter().choose(random).map(|(file, values)| (file.clone(), values.len() as u64));
+        let may_be_cold = random.random_ratio(1, 10);
+        let files = self.0.iter().filter(|(file, _)| may_be_cold || !file.starts_with(COLD));
+        let existing = files.choose(random).map(|(file, values)| (file.clone(), values.len() as u64));
         match (random.random_range(0..10), existing) {
             (0..3, Some((file, _))) => Operation::Read { file },
+            (3..7, Some((file, _))) if file.starts_with(COLD) => Operation::Read { file },
             (3..5, Some((file, blocks))) => {
                 Operation::Write { file, block: random.random_range(0..=blocks.min(MAX_FILE_BLOCKS - 1)), value }
             }
             (5, Some((file, _))) => Operation::Rename { file, to: any },
             (6, Some((file, _))) => Operation::Delete { file },
             _ => Operation::Replace { file: any, blocks: random.random_range(1..=MAX_FILE_BLOCKS), value },
+        }
+    }
+
+    /// Returns the next operation on the cold file of this fault, unless the file is complete.
+    pub(super) fn extend_cold(&self, fault: u64, value: u64) -> Option<Operation> {
+        let file = format!("{COLD}{fault}");
+        match self.0.get(&file).map(|values| values.len() as u64) {
+            None if fault < MAX_COLD_FILES => Some(Operation::Replace { file, blocks: 1, value }),
+            // The hole before each block begins a new extent.
+            Some(blocks) if blocks < 2 * COLD_EXTENTS - 1 => Some(Operation::Write { file, block: blocks + 1, value }),
+            None | Some(_) => None,
         }
     }
 
@@ -139,6 +159,20 @@ mod tests {
             assert!(model().check_read("b", wrong).is_err(), "{wrong:?}");
         }
         assert!(model().check_read("a", &[4, 1, 5]).is_err());
+    }
+
+    #[test]
+    fn a_cold_file_is_fragmented_and_then_only_read() {
+        let mut model = Model::default();
+        while let Some(operation) = model.extend_cold(3, 9) {
+            model.apply(&operation);
+        }
+        let mut random = rand::SeedableRng::seed_from_u64(1);
+        for value in 10..1_000 {
+            let operation = model.choose(&mut random, value);
+            model.apply(&operation);
+        }
+        assert_eq!(model.check_read("cold3", &[9, 0, 9, 0, 9, 0, 9, 0, 9, 0, 9]), Ok(()));
     }
 
     #[test]

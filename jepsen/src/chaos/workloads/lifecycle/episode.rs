@@ -76,6 +76,10 @@ impl<'a> Episode<'a> {
         expected.keys().try_for_each(|name| self.read(name))
     }
 
+    pub(super) fn into_model(self) -> Model {
+        self.model
+    }
+
     fn change(&mut self, change: &Change) -> Result<(), Halt> {
         if let Change::Delete { name } = change {
             for (name, sdc) in self.mappings.extract_if(.., |(mapped, _)| mapped == name) {
@@ -166,6 +170,18 @@ impl<'a> Episode<'a> {
         *self.last_number += 1;
         *self.last_number
     }
+}
+
+/// Reads what an earlier episode has left, through the first SDC.
+pub(super) fn reread(client: &Client, mut model: Model) -> Result<(), Halt> {
+    let sdc = &client.sdcs()[0];
+    for name in model.listing().keys() {
+        client.phase.retry(|| client.change("map", &format!("volume map {name} {} --wait", sdc.0)))?;
+        let values = client.phase.retry(|| Disk::open(client, sdc, name)?.read(0..model.blocks(name)))?;
+        let wrong = |why| Halt::Violation(format!("the final read of {name}: {why}"));
+        values.and_then(|values| model.check_read(name, &values)).map_err(wrong)?;
+    }
+    Ok(())
 }
 
 /// Repeats a command until it succeeds or its effect is listed. Returns whether an attempt had an unknown outcome.

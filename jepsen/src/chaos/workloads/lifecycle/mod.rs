@@ -13,7 +13,8 @@ mod tests;
 use std::thread::{self, JoinHandle};
 
 use episode::Episode;
-use rand::SeedableRng as _;
+use model::Model;
+use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
 
 use super::{
@@ -35,6 +36,8 @@ const OWN_POOL: &str = "lifecycle-pool";
 const POOLS: [&str; 2] = ["default", OWN_POOL];
 /// The workload stops after this many violations; more would add nothing to the report.
 const MAX_VIOLATIONS: usize = 10;
+/// The volumes and snapshots of this many episodes stay until the end of the run.
+const MAX_KEPT: usize = 8;
 
 struct Lifecycle {
     client: Client,
@@ -64,11 +67,26 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
 fn run_episodes(client: &Client) -> Checked {
     let mut random = ChaCha8Rng::seed_from_u64(client.context.seed);
     let (mut checked, mut last_number) = (Checked::default(), 0);
+    // The cold data: what is left of the episodes that are kept.
+    let mut kept: Vec<Model> = Vec::new();
     while client.phase.is_running() && checked.violations.len() < MAX_VIOLATIONS && checked.inconclusive.is_empty() {
         let mut episode = Episode::new(client, &mut random, &mut last_number);
         let result = episode.run();
         checked.operations += episode.checked_operations;
-        for halt in [result, client.delete_all(NAME)].into_iter().filter_map(Result::err) {
+        let model = episode.into_model();
+        if result.is_ok() && client.context.faults.have_begun() {
+            kept.push(model.in_pool(POOLS[0]));
+        }
+        if kept.len() > MAX_KEPT {
+            kept.swap_remove(random.random_range(0..MAX_KEPT));
+        }
+        let is_kept = |name: &str| kept.iter().flat_map(Model::names).any(|kept| kept == name);
+        for halt in [result, client.delete_unless(NAME, is_kept)].into_iter().filter_map(Result::err) {
+            halt.report(&mut checked);
+        }
+    }
+    for model in kept {
+        if let Err(halt) = episode::reread(client, model) {
             halt.report(&mut checked);
         }
     }

@@ -48,6 +48,12 @@ impl Model {
         self.names().map(|name| (name.to_owned(), (self.blocks(name) * BLOCK, pool(name)))).collect()
     }
 
+    /// Returns the volumes and snapshots of one pool.
+    pub(super) fn in_pool(mut self, pool: &str) -> Self {
+        self.0.retain(|_, volume| volume.pool == pool);
+        self
+    }
+
     /// Applies a write, or a trim if `value` is 0.
     pub(super) fn write(&mut self, name: &str, blocks: Range<u64>, value: u64, acknowledged: bool) {
         let volume = self.volume(name);

@@ -16,7 +16,10 @@ pub use load::{Clients, Load, read_all, write_all};
 use recorder::MAX_EVENTS;
 pub use recorder::{Recorder, load_history};
 
-use super::{Checked, Context, Workload, WorkloadKind, support::REPLY_TIMEOUT};
+use super::{
+    Checked, Context, Workload, WorkloadKind,
+    support::{Client, ColdData, ColdWriter, Phase, REPLY_TIMEOUT},
+};
 use crate::{
     checker,
     history::{Block, Event, ProcessId},
@@ -33,6 +36,11 @@ pub const KIND: WorkloadKind = WorkloadKind {
 
 /// The name of the workload and of its volume.
 pub(crate) const NAME: &str = "registers";
+/// The name of the cold data's operations in the journal, which keeps them out of the registers' history.
+const COLD_NAME: &str = "registers-cold";
+/// In blocks.
+const LONGEST_COLD_WRITE: usize = 4;
+const UNPOISONED: &str = "no code panics while it holds this lock";
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The client of the final reads and writes, and of a scenario's reads.
@@ -42,7 +50,10 @@ const LAST_READER: ProcessId = ProcessId(u32::MAX);
 pub(crate) struct Registers {
     load: Load,
     pub(crate) recorder: Arc<Recorder>,
-    clients: Mutex<Option<Clients>>,
+    running: Mutex<Option<(Clients, ColdWriter)>>,
+    cold_phase: Arc<Phase>,
+    /// What the final reads of the cold data have found.
+    cold_result: Mutex<Checked>,
 }
 
 fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
@@ -57,22 +68,30 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     };
     let _open = context.gate.enter();
     let flags = context.access.volume_flags();
-    context.access.run(&format!("volume create {NAME} --size {} {flags} --timeout 2m", load.volume_bytes()))?;
+    let bytes = load.volume_bytes() + ColdData::bytes(context);
+    context.access.run(&format!("volume create {NAME} --size {bytes} {flags} --timeout 2m"))?;
     for nth in 1..=load.servers.len() {
         context.access.run(&format!("volume map {NAME} sdc{nth} --wait --timeout 2m"))?;
     }
     let recorder = Arc::new(Recorder::new(Arc::clone(&context.journal), load.clients));
-    let clients = Mutex::new(Some(Clients::start(&load, &recorder)));
-    Ok(Box::new(Arc::clone(context.registers.get_or_init(|| Arc::new(Registers { load, recorder, clients })))))
+    let cold_client = Client::new(context, COLD_NAME);
+    let cold_phase = Arc::clone(&cold_client.phase);
+    let cold = ColdData::spawn(cold_client, NAME, load.volume_bytes(), LONGEST_COLD_WRITE);
+    let running = Mutex::new(Some((Clients::start(&load, &recorder), cold)));
+    let registers = Registers { load, recorder, running, cold_phase, cold_result: Mutex::default() };
+    Ok(Box::new(Arc::clone(context.registers.get_or_init(|| Arc::new(registers)))))
 }
 
 impl Workload for Arc<Registers> {
     fn finish(self: Box<Self>, healthy: bool) -> Checked {
+        self.cold_phase.finish(healthy);
         self.stop_clients();
         let failures = if healthy { self.final_io() } else { Vec::new() };
         let events = self.recorder.take_events();
         let mut checked = check(&events);
-        checked.violations.extend(failures);
+        let cold = std::mem::take(&mut *self.cold_result.lock().expect(UNPOISONED));
+        checked.violations.extend(failures.into_iter().chain(cold.violations));
+        checked.inconclusive.extend(cold.inconclusive);
         if events.len() == MAX_EVENTS {
             checked.inconclusive.push(format!("only the first {MAX_EVENTS} events were checked; use a shorter run"));
         }
@@ -82,8 +101,10 @@ impl Workload for Arc<Registers> {
 
 impl Registers {
     pub(crate) fn stop_clients(&self) {
-        if let Some(clients) = self.clients.lock().expect("no code panics while it holds this lock").take() {
+        if let Some((clients, cold)) = self.running.lock().expect(UNPOISONED).take() {
+            self.cold_phase.finish(true);
             clients.stop();
+            cold.finish(&mut self.cold_result.lock().expect(UNPOISONED));
         }
     }
 
@@ -101,18 +122,18 @@ impl Registers {
     /// Reads, writes and again reads every block, and returns the failures. A history in which every write failed is
     /// linearizable, so these writes must succeed. They follow the first reads, because they would hide a lost write.
     fn final_io(&self) -> Vec<String> {
-        let failures = self.final_reads("on a healthy cluster");
+        let failures = self.final_reads();
         if !failures.is_empty() {
             return failures;
         }
         match write_all(&self.load, &self.load.servers[0], LAST_READER, &self.recorder) {
-            Ok(()) => self.final_reads("on a healthy cluster"),
+            Ok(()) => self.final_reads(),
             Err(error) => vec![format!("the final writes through sdc1 failed on a healthy cluster: {error}")],
         }
     }
 
     /// Reads every block through each SDC, and returns a message for each SDC where that fails.
-    pub(crate) fn final_reads(&self, when: &str) -> Vec<String> {
+    fn final_reads(&self) -> Vec<String> {
         let Self { load, recorder, .. } = self;
         let failures = (1..).zip(&load.servers).filter_map(|(nth, server)| {
             // An SDC that was just restarted may not serve the export yet. If it never does, `read_all` says why.
@@ -121,7 +142,7 @@ impl Registers {
                 thread::sleep(POLL_INTERVAL);
             }
             let error = read_all(load, server, LAST_READER, recorder).err()?;
-            Some(format!("the final reads through sdc{nth} failed {when}: {error}"))
+            Some(format!("the final reads through sdc{nth} failed on a healthy cluster: {error}"))
         });
         failures.collect()
     }

@@ -64,7 +64,7 @@ fn run(mut standby: Standby, chain: &Chain, mut pair: Pair) -> Checked {
     let result = observed.and_then(|()| pair.switch_over(chain));
     let mut checked = checker::check(&pair.history, result.is_ok());
     checked.violations.extend(failures.into_iter().chain(standby.failures()));
-    if let Err(halt) = result.and_then(|()| pair.tear_down()) {
+    if let Err(halt) = result.and_then(|()| pair.tear_down()).and_then(|()| chain.verify()) {
         halt.report(&mut checked);
     }
     if pair.primary.phase.is_aborted() || !checked.violations.is_empty() || !checked.inconclusive.is_empty() {

@@ -5,7 +5,7 @@ use std::{fs, net::SocketAddr, thread, time::Duration};
 use serde::Deserialize;
 
 use super::{NAME, VOLUMES, checker::Observation};
-use crate::chaos::workloads::support::{Chain, Client, Halt, Image};
+use crate::chaos::workloads::support::{Chain, Client, Halt};
 
 /// The name that each cluster has for the other.
 const PEER: &str = "replication-peer";
@@ -73,14 +73,14 @@ impl Pair {
         self.record(chain, VOLUMES.map(str::to_owned), Some(chain.acknowledged())).map(drop)
     }
 
-    /// Leaves the primary cluster as it was. The new primary comes first, because it would create its standby again.
+    /// Leaves only the volumes. The new primary comes first, because it would create its standby again.
     pub(super) fn tear_down(&self) -> Result<(), Halt> {
         for client in [&self.standby, &self.primary] {
             for words in [format!("replication delete {NAME} --yes"), format!("peer remove {PEER} --yes")] {
                 client.phase.retry(|| client.remove("tear-down", &words))?;
             }
         }
-        self.primary.delete_all(NAME)
+        Ok(())
     }
 
     fn pair(&self) -> Result<(), String> {
@@ -114,7 +114,7 @@ impl Pair {
 
     fn record(&mut self, chain: &Chain, volumes: [String; 2], switched_over_at: Option<u64>) -> Result<u64, Halt> {
         let issued = chain.issued();
-        let image = Image::read(&self.standby, &volumes)?;
+        let image = chain.read(&self.standby, &volumes)?;
         let (newest, [volume, _]) = (image.newest(), volumes);
         self.history.push(Observation { volume, image, issued, switched_over_at });
         Ok(newest)

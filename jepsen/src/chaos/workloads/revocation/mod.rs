@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use checker::History;
 use rand::{SeedableRng as _, seq::SliceRandom as _};
 use rand_chacha::ChaCha8Rng;
 use round::{Method, Round};
@@ -40,6 +41,8 @@ const OWN_SDC_CONFIG: &str = "nbd_socket = \"nbd\"\nnbd_require_tls = false\nio_
 const ROUND_INTERVAL: Duration = Duration::from_millis(300);
 /// The workload stops after this many violations; more would add nothing to the report.
 const MAX_VIOLATIONS: usize = 10;
+/// The volumes of this many rounds stay until the end of the run.
+const MAX_KEPT: usize = 8;
 
 /// Who loses access in a round.
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +81,7 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
         own_sdc: Arc::clone(&own_sdc),
         has_lost_approval: false,
         unchecked: Unchecked::all(),
+        kept: Vec::new(),
         checked: Checked::default(),
     };
     let rounds = thread::spawn(move || {
@@ -129,6 +133,8 @@ struct Rounds {
     /// Whether an `sdc approve` had an unknown outcome, and so may still undo a later `sdc revoke`.
     has_lost_approval: bool,
     unchecked: Unchecked,
+    /// The cold data: volumes of rounds that ended during a fault, each with its witness and its history.
+    kept: Vec<(String, (String, Address), History)>,
     checked: Checked,
 }
 
@@ -152,7 +158,7 @@ impl Rounds {
             if let Err(halt) = self.check_round(number, method, victim) {
                 halt.report(&mut self.checked);
             }
-            self.client.delete_all(NAME)?;
+            self.client.delete_unless(NAME, |name| self.kept.iter().any(|(kept, ..)| kept == name))?;
             if method == Method::RevokeClient {
                 self.client.phase.retry(|| {
                     let result = self.client.change("approve", &format!("sdc approve {OWN_SDC}"));
@@ -164,11 +170,17 @@ impl Rounds {
         if !self.client.phase.is_aborted() {
             self.checked.inconclusive.extend(self.unchecked.problems());
         }
+        for (volume, witness, history) in &mut self.kept {
+            history.ios.extend(round::final_read(&self.client, witness, volume)?);
+            history.check().map_err(|why| Halt::Violation(format!("in {volume} after the faults, {why}")))?;
+        }
         Ok(())
     }
 
     fn check_round(&mut self, number: usize, method: Method, victim: Victim) -> Result<(), Halt> {
         let (sdcs, own) = (self.client.sdcs(), (OWN_SDC.to_owned(), Address::Unix(self.own_sdc.dir().join("nbd"))));
+        // The workload's own SDC is approved again, and removed at the end.
+        let can_keep = matches!(victim, Victim::Cluster(_)) && self.kept.len() < MAX_KEPT;
         let (victim, witness, pause) = match victim {
             Victim::Cluster(index) => (&sdcs[index], &sdcs[1 - index], None),
             Victim::Own { paused } => (&own, &sdcs[number % 2], paused.then_some(&*self.own_sdc)),
@@ -182,7 +194,11 @@ impl Rounds {
         self.checked.operations += history.ios.chunk_by(|a, b| a.invoked == b.invoked).count() as u64;
         history.check().map_err(|why| {
             Halt::Violation(format!("`{}` returned at index {}, but {why}", round.command(), history.revoked_at))
-        })
+        })?;
+        if can_keep && self.client.context.faults.current().is_some() {
+            self.kept.push((round.volume, witness.clone(), history));
+        }
+        Ok(())
     }
 
     fn is_approved(&self) -> Result<bool, Halt> {

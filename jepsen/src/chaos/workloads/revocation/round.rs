@@ -94,7 +94,7 @@ impl Round<'_> {
         });
         let mut ios = streams?.concat();
         let Some(revoked_at) = revoked_at else { return Ok(None) };
-        ios.extend(self.final_read()?);
+        ios.extend(final_read(client, self.witness, volume)?);
         Ok(Some(History { revoked_at, may_read: self.method == Method::MapReadOnly, ios }))
     }
 
@@ -134,16 +134,16 @@ impl Round<'_> {
         self.client.run(self.method.operation(), &self.command()).ok()?;
         Some(self.client.last_completion())
     }
+}
 
-    /// Reads the victim's blocks through the witness, whose access must have survived.
-    fn final_read(&self) -> Result<Vec<Io>, Halt> {
-        loop {
-            let disk = self.client.phase.retry(|| Disk::open(self.client, self.witness, &self.volume))?;
-            let mut stream = Stream::reader(disk, false, VICTIM_BLOCKS);
-            if stream.request()? {
-                return Ok(stream.ios);
-            }
-            self.client.phase.back_off(format!("{} cannot read {}", self.witness.0, self.volume))?;
+/// Reads the victim's blocks through the witness, whose access must have survived.
+pub(super) fn final_read(client: &Client, witness: &(String, Address), volume: &str) -> Result<Vec<Io>, Halt> {
+    loop {
+        let disk = client.phase.retry(|| Disk::open(client, witness, volume))?;
+        let mut stream = Stream::reader(disk, false, VICTIM_BLOCKS);
+        if stream.request()? {
+            return Ok(stream.ios);
         }
+        client.phase.back_off(format!("{} cannot read {volume}", witness.0))?;
     }
 }

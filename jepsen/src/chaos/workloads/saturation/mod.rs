@@ -10,7 +10,7 @@ use std::{sync::Arc, thread};
 
 use super::{
     Checked, Context, Workload, WorkloadKind,
-    support::{Client, Threaded},
+    support::{Client, ColdData, Threaded},
 };
 use writer::{REGION_BYTES, Writer};
 
@@ -24,11 +24,14 @@ pub(super) const KIND: WorkloadKind = WorkloadKind {
 /// The name of the saturating workload and of its volume.
 pub const NAME: &str = "saturation";
 const CONNECTIONS: u32 = 8;
+/// In blocks. Writes this large bypass the journal.
+const LONGEST_COLD_WRITE: usize = 256;
 
 fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     let client = Client::new(context, NAME);
     let set_up = |words: String| client.change("set-up", &words).map_err(|error| error.to_string());
-    let bytes = u64::from(CONNECTIONS) * REGION_BYTES;
+    let hot_bytes = u64::from(CONNECTIONS) * REGION_BYTES;
+    let bytes = hot_bytes + ColdData::bytes(context);
     set_up(format!("volume create {NAME} --size {bytes} {}", context.access.volume_flags()))?;
     let sdcs = client.sdcs();
     for (sdc, _) in &sdcs {
@@ -39,8 +42,10 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
         let writer = Writer::new(client.numbered(number), address, u64::from(number) * REGION_BYTES);
         writers.push(thread::spawn(move || writer.run()));
     }
+    let cold = ColdData::spawn(client.numbered(CONNECTIONS), NAME, hot_bytes, LONGEST_COLD_WRITE);
     let thread = thread::spawn(move || {
         let mut checked = Checked::default();
+        cold.finish(&mut checked);
         for writer in writers {
             let (verified, result) = writer.join().expect("a writer does not panic");
             checked.operations += verified;

@@ -1,6 +1,6 @@
 //! One connection of the `saturation` workload. A whole pass is one operation of the journal.
 
-use std::{collections::HashMap, sync::atomic::Ordering};
+use std::collections::HashMap;
 
 use serde_json::{Value as Json, json};
 
@@ -58,7 +58,7 @@ impl Writer {
     pub(super) fn run(mut self) -> (u64, Result<(), Halt>) {
         while let Err(failure) = self.connect_and_write() {
             let text = format!("the region at {} MiB: {failure}", self.start >> 20);
-            if failure.is_violation(self.client.context.faults_have_begun.load(Ordering::SeqCst)) {
+            if failure.is_violation(self.client.context.faults.have_begun()) {
                 return (self.verified, Err(Halt::Violation(text)));
             }
             if let Err(halt) = self.client.phase.back_off(text) {
@@ -87,7 +87,7 @@ impl Writer {
         let mut data = vec![0; WRITE_BYTES as usize];
         for offset in self.offsets() {
             for (block, bytes) in (offset / BLOCK..).zip(data.as_chunks_mut().0) {
-                stamp::fill(self.client.context.seed, Block(block), Value(pass), bytes);
+                *bytes = stamp::write(self.client.context.seed, Block(block), Value(pass));
             }
             nbd.submit(offset, WRITE_BYTES as u32, &data)?;
         }

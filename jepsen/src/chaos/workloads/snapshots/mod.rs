@@ -43,6 +43,8 @@ const VOLUMES: [&str; 2] = ["snapshots-a", "snapshots-b"];
 const CHAINS: u64 = 3;
 /// The number of snapshot groups that the snapshot test workload keeps at a time.
 const RETAINED_GROUPS: usize = 4;
+/// This many further groups stay until the end of the run.
+const KEPT_GROUPS: usize = 4;
 /// The maximum number of old snapshot groups that the test workload may be deleting, besides those it keeps.
 const RETIRING: usize = 8;
 /// Ends the retries on a cluster that did not recover, which the run reports itself.
@@ -102,13 +104,22 @@ impl Snapshotter {
     /// inspection.
     fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, verified: &mut u64) -> Result<(), String> {
         let (mut retained, mut retiring) = (Vec::new(), Vec::new());
+        // The cold data: groups that were taken during a fault.
+        let mut kept = Vec::new();
+        let mut last_fault = None;
         let joined = |thread: ScopedJoinHandle<'s, Result<(), String>>| {
             thread.join().expect("deleting a snapshot does not panic")
         };
         for round in 0_usize.. {
             if let Some(group) = self.take(VOLUMES.map(|volume| format!("{volume}@s{round}")))? {
                 *verified += 1;
-                retained.push(group);
+                let fault = self.context.faults.current();
+                if fault > last_fault && kept.len() < KEPT_GROUPS {
+                    last_fault = fault;
+                    kept.push(group);
+                } else {
+                    retained.push(group);
+                }
             }
             if !self.phase.is_running() {
                 break;
@@ -124,7 +135,7 @@ impl Snapshotter {
             }
         }
         retiring.into_iter().try_for_each(joined)?;
-        retained.iter().try_for_each(|group| self.is_unchanged(group))
+        retained.iter().chain(&kept).try_for_each(|group| self.is_unchanged(group))
     }
 
     fn take(&self, names: [String; 2]) -> Result<Option<Group>, String> {

@@ -2,10 +2,17 @@
 //!
 //! Write *n* goes to cell *n* % [`CELLS`], and only after write *n* - 1 was acknowledged. Cells alternate between the
 //! volumes, so a copy that has them at different points has a gap.
+//!
+//! During a fault, some writes first go to a block between the cells too. Those are the cold data: a later rotation
+//! cannot make up for a copy that has missed one.
 
 use std::{
+    collections::BTreeMap,
     ops::RangeInclusive,
-    sync::atomic::{AtomicU64, Ordering::SeqCst},
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering::SeqCst},
+    },
     thread,
     time::Duration,
 };
@@ -16,15 +23,18 @@ use super::{Client, Halt, disk::REPLY_TIMEOUT};
 use crate::{
     chaos::journal::Outcome,
     checker::crash_consistency,
+    history::{Block, Content, Value as Stamp},
     nbd::{Address, NbdClient, NbdError},
-    stamp::BLOCK_BYTES,
+    stamp::{self, BLOCK_BYTES},
 };
 
 /// One rotation takes about 25 s, so a difference changes only a part of the data, and the rest comes from earlier ones.
 const CELLS: usize = 512;
-/// The distance between two cells of a volume. The blocks between them are never written.
+/// The distance between two cells of a volume. Each block between them is written at most once.
 const STRIDE_BYTES: usize = 8 * BLOCK_BYTES;
 const VOLUME_BYTES: usize = CELLS / 2 * STRIDE_BYTES;
+/// During a fault, one write in so many is also a cold one. Prime, so that all cells get their turn.
+const COLD_EVERY: u64 = 13;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The writer's progress, shared with the threads that check copies.
@@ -33,7 +43,11 @@ pub(crate) struct Chain {
     client: Client,
     volumes: [&'static str; 2],
     acknowledged: AtomicU64,
+    cold: Mutex<ColdWrites>,
 }
+
+/// The number of each cold write, by volume and offset.
+type ColdWrites = BTreeMap<(usize, usize), u64>;
 
 /// The number of the write in each cell of a copy of both volumes; 0 if the cell is empty.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -47,7 +61,7 @@ impl Chain {
             set_up(format!("volume create {volume} --size {VOLUME_BYTES} --pool default"))?;
             set_up(format!("volume map {volume} {sdc} --wait"))?;
         }
-        Ok(Self { client, volumes, acknowledged: AtomicU64::new(0) })
+        Ok(Self { client, volumes, acknowledged: AtomicU64::new(0), cold: Mutex::default() })
     }
 
     pub(crate) fn acknowledged(&self) -> u64 {
@@ -79,8 +93,12 @@ impl Chain {
         let open = || NbdClient::open(self.client.sdcs()[volume].1.clone(), self.volumes[volume], REPLY_TIMEOUT).ok();
         let Some(mut disk) = disks[volume].take().or_else(open) else { return };
         let invoke = self.client.invoke("write", json!({"volume": self.volumes[volume], "value": write}));
-        match disk.write(offset as u64, &content(self.client.context.seed, write), false) {
+        let data = content(self.client.context.seed, write);
+        let cold_place = Some(locate_cold(write)).filter(|place| self.cold().get(place) == Some(&write));
+        let mut offsets = cold_place.map(|(_, offset)| offset).into_iter().chain([offset]);
+        match offsets.try_for_each(|offset| disk.write(offset as u64, &data, false)) {
             Ok(()) => {
+                self.plan(write + 1);
                 self.acknowledged.store(write, SeqCst);
                 self.client.complete(invoke, Outcome::Ok, Value::Null);
                 disks[volume] = Some(disk);
@@ -88,11 +106,27 @@ impl Chain {
             Err(error) => self.client.complete(invoke, Outcome::Unknown, json!(error.to_string())),
         }
     }
-}
 
-impl Image {
+    /// Decides whether a write is a cold one, before its first attempt.
+    fn plan(&self, write: u64) {
+        if write.is_multiple_of(COLD_EVERY) && self.client.context.faults.current().is_some() {
+            self.cold().entry(locate_cold(write)).or_insert(write);
+        }
+    }
+
+    fn cold(&self) -> MutexGuard<'_, ColdWrites> {
+        self.cold.lock().expect("no code panics while it holds this lock")
+    }
+
+    /// Checks that the volumes have every acknowledged write, once the writer has stopped.
+    pub(crate) fn verify(&self) -> Result<(), Halt> {
+        let image = self.read(&self.client, &self.volumes.map(str::to_owned))?;
+        let wrong = |why| Halt::Violation(format!("{} after the faults: {why}", self.volumes.join(" and ")));
+        image.check(&(self.acknowledged()..=self.issued())).map_err(wrong)
+    }
+
     /// Maps a copy of the two volumes to the first SDC of the client's cluster, and reads it.
-    pub(crate) fn read(client: &Client, volumes: &[String; 2]) -> Result<Self, Halt> {
+    pub(crate) fn read(&self, client: &Client, volumes: &[String; 2]) -> Result<Image, Halt> {
         let (sdc, address) = &client.sdcs()[0];
         let mut data = Vec::new();
         for volume in volumes {
@@ -100,27 +134,43 @@ impl Image {
             data.push(client.phase.retry(|| read_volume(address, volume))?);
         }
         let invoke = client.invoke("read", json!(volumes));
-        let image = Self::decode(client.context.seed, [&data[0], &data[1]]);
+        let image = Image::decode(client.context.seed, [&data[0], &data[1]], &self.cold());
         client.complete(invoke, Outcome::Ok, image.as_ref().map_or_else(|why| json!(why), |it| json!(it.newest())));
         image.map_err(|why| Halt::Violation(format!("{} (index {invoke}): {why}", volumes.join(" and "))))
     }
+}
 
-    fn decode(seed: u64, volumes: [&[u8]; 2]) -> Result<Self, String> {
+impl Image {
+    fn decode(seed: u64, volumes: [&[u8]; 2], cold: &ColdWrites) -> Result<Self, String> {
         if let Some(data) = volumes.iter().find(|data| data.len() != VOLUME_BYTES) {
             return Err(format!("a volume has {} bytes, not {VOLUME_BYTES}", data.len()));
         }
-        let zeros = vec![0; STRIDE_BYTES - BLOCK_BYTES];
-        let cell = |cell| {
-            let (volume, offset) = locate(cell);
-            let (block, rest) = volumes[volume][offset..offset + STRIDE_BYTES].split_at(BLOCK_BYTES);
-            let write = u64::from_le_bytes(*block.first_chunk().expect("a block is longer than a number"));
-            let is_in_place = write == 0 || write as usize % CELLS == cell;
-            if is_in_place && block == content(seed, write) && rest == zeros {
-                return Ok(write);
+        let write_at = |(volume, offset): (usize, usize)| {
+            let block = volumes[volume][offset..].first_chunk().expect("the offset is that of a block");
+            match stamp::read(seed, Block(0), block) {
+                Content::Whole(Stamp(write)) => Ok(write),
+                Content::Broken(what) => Err(format!("volume {volume} is corrupt at offset {offset}: {what}")),
             }
-            Err(format!("volume {volume} is corrupt within {STRIDE_BYTES} bytes from offset {offset}"))
         };
-        (0..CELLS).map(cell).collect::<Result<_, _>>().map(Self)
+        let cell = |cell| match write_at(locate(cell))? {
+            write if write == 0 || write as usize % CELLS == cell => Ok(write),
+            write => Err(format!("cell {cell} has write {write} of another cell")),
+        };
+        let image = Self((0..CELLS).map(cell).collect::<Result<_, _>>()?);
+        let newest = image.newest();
+        let between = (0..VOLUME_BYTES).step_by(BLOCK_BYTES).filter(|offset| offset % STRIDE_BYTES != 0);
+        for place @ (volume, offset) in between.flat_map(|offset| [(0, offset), (1, offset)]) {
+            let found = write_at(place)?;
+            let written = cold.get(&place).copied().unwrap_or(0);
+            // The copy may have been made between the two parts of the next write.
+            if !(found == written && written <= newest + 1 || found == 0 && written > newest) {
+                return Err(format!(
+                    "it ends at write {newest}, but volume {volume} has write {found} at offset {offset}, where the \
+                     cold write is {written}"
+                ));
+            }
+        }
+        Ok(image)
     }
 
     pub(crate) fn newest(&self) -> u64 {
@@ -158,19 +208,15 @@ const fn locate(cell: usize) -> (usize, usize) {
     (cell % 2, cell / 2 * STRIDE_BYTES)
 }
 
-/// Returns the number of a write, followed by noise: data that compresses would make every transfer instantaneous.
-fn content(seed: u64, write: u64) -> Vec<u8> {
-    let mut block = vec![0; BLOCK_BYTES];
-    if write > 0 {
-        let (mut word, mut state) = (write, seed ^ write.rotate_left(32));
-        for bytes in block.as_chunks_mut().0 {
-            *bytes = word.to_le_bytes();
-            // Knuth's MMIX generator, whose weak low bits are mixed with the high ones.
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            word = state ^ (state >> 32);
-        }
-    }
-    block
+/// Returns the volume and the offset of a write's cold block, which follows its cell.
+const fn locate_cold(write: u64) -> (usize, usize) {
+    let (volume, offset) = locate(write as usize % CELLS);
+    let nth = write as usize / CELLS % (STRIDE_BYTES / BLOCK_BYTES - 1);
+    (volume, offset + (1 + nth) * BLOCK_BYTES)
+}
+
+fn content(seed: u64, write: u64) -> [u8; BLOCK_BYTES] {
+    stamp::write(seed, Block(0), Stamp(write))
 }
 
 fn read_volume(address: &Address, volume: &str) -> Result<Vec<u8>, NbdError> {
@@ -198,8 +244,22 @@ mod tests {
     fn written_volumes_decode_to_their_last_write() {
         for newest in [0, 3, 600] {
             let [first, second] = volumes_after(newest);
-            assert_eq!(Image::decode(7, [&first, &second]), Ok(Image::after(newest)));
+            assert_eq!(Image::decode(7, [&first, &second], &ColdWrites::new()), Ok(Image::after(newest)));
         }
+    }
+
+    #[test]
+    fn a_copy_has_exactly_the_cold_writes_up_to_its_newest() {
+        let cold = ColdWrites::from([(locate_cold(6), 6)]);
+        let is_accepted = |newest, has_cold_write| {
+            let [mut first, second] = volumes_after(newest);
+            if has_cold_write {
+                first[locate_cold(6).1..][..BLOCK_BYTES].copy_from_slice(&content(7, 6));
+            }
+            Image::decode(7, [&first, &second], &cold).is_ok()
+        };
+        assert_eq!([4, 5, 6, 600].map(|newest| is_accepted(newest, true)), [false, true, true, true]);
+        assert_eq!([4, 5, 6, 600].map(|newest| is_accepted(newest, false)), [true, true, false, false]);
     }
 
     #[test]
@@ -209,9 +269,9 @@ mod tests {
         for offset in [STRIDE_BYTES + 100, BLOCK_BYTES, VOLUME_BYTES - STRIDE_BYTES + 100] {
             let mut damaged = first.clone();
             damaged[offset] ^= 1;
-            assert!(Image::decode(7, [&damaged, &second]).is_err(), "{offset}");
+            assert!(Image::decode(7, [&damaged, &second], &ColdWrites::new()).is_err(), "{offset}");
         }
-        assert!(Image::decode(7, [&second, &first]).is_err());
-        assert!(Image::decode(7, [&first[BLOCK_BYTES..], &second]).is_err());
+        assert!(Image::decode(7, [&second, &first], &ColdWrites::new()).is_err());
+        assert!(Image::decode(7, [&first[BLOCK_BYTES..], &second], &ColdWrites::new()).is_err());
     }
 }

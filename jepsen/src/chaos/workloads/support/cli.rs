@@ -115,6 +115,11 @@ impl Client {
 
     /// Unmaps and deletes the snapshots and volumes whose names begin with `prefix`.
     pub(crate) fn delete_all(&self, prefix: &str) -> Result<(), Halt> {
+        self.delete_unless(prefix, |_| false)
+    }
+
+    /// Like [`Self::delete_all`], but spares each name that `is_kept`.
+    pub(crate) fn delete_unless(&self, prefix: &str, is_kept: impl Fn(&str) -> bool) -> Result<(), Halt> {
         let delete = |ListedVolume { name, mapped_to, .. }: &ListedVolume| {
             for sdc in mapped_to {
                 // The deletion decides: an unmap also fails if it took effect while a server is unreachable.
@@ -123,7 +128,7 @@ impl Client {
             let noun = if name.contains('@') { "snapshot" } else { "volume" };
             self.remove("delete", &format!("{noun} delete {name} --yes"))
         };
-        while let Err(error) = self.list(prefix)?.iter().try_for_each(delete) {
+        while let Err(error) = self.list(prefix)?.iter().filter(|row| !is_kept(&row.name)).try_for_each(delete) {
             self.phase.back_off(error)?;
         }
         Ok(())

@@ -2,6 +2,7 @@
 
 mod chain;
 mod cli;
+mod cold_data;
 mod disk;
 mod extra_daemon;
 mod phase;
@@ -14,6 +15,7 @@ use std::sync::{
 
 pub(crate) use chain::{Chain, Image};
 pub(crate) use cli::{CliError, ListedVolume};
+pub(crate) use cold_data::{ColdData, ColdWriter, Medium, compare};
 pub(crate) use disk::{BLOCK, Disk, REPLY_TIMEOUT, decode, encode};
 pub(crate) use extra_daemon::ExtraDaemon;
 pub(crate) use phase::{Halt, Phase};

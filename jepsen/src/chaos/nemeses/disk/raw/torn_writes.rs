@@ -5,7 +5,7 @@ use std::{thread, time::Duration};
 use rand::RngExt as _;
 
 use super::{
-    super::{victims::names, wait_until},
+    super::wait_until,
     NemesisKind, Role, Round, canary, drop_page_cache, failed, own_random,
     steps::{self, kind},
 };
@@ -37,7 +37,9 @@ fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
         held.and(paused)?;
         victims.iter().try_for_each(|victim| round.cluster.kill(*victim))?;
         let [lost, kept] = [lost, kept].map(|counts| counts.iter().sum::<usize>());
-        round.journal.note(format!("cut the power of {}: {lost} sectors are lost, {kept} kept", names(&victims)));
+        round
+            .journal
+            .note(format!("cut the power of {}: {lost} sectors are lost, {kept} kept", steps::names(&victims)));
         disks.iter().try_for_each(|(_, disk)| drop_page_cache(disk))?;
         steps::hold_ms(round, 0..3_000);
         disks.iter().for_each(|(_, disk)| disk.drive.power_on());
