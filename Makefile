@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-outage test-racks test-release test-restarts
+.PHONY: test-links test-mutants test-outage test-racks test-release test-restarts
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -292,6 +292,9 @@ chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlap
 test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine
 	@PFLEX_SIM_RUNS=1024 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_cut_between_five_hosts
 	@PFLEX_SIM_RUNS=200 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_changing_fault_between_nine_hosts
+
+test-mutants: setup rocksdb ## test a seeded sample of mutants of the code that copies, keeps or drops data; ARGS="--seed 2"
+	@scripts/test/test-mutants.sh $(ARGS)
 
 partitions: setup build ## inject network partitions (root); ARGS="--hosts --seconds 600" for random ones
 	@mkdir -p $(TARGET_DIR)/scratch

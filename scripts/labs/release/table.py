@@ -99,6 +99,7 @@ EXCLUDED = {
     "test": "CI runs it on every commit",
     "test-unprivileged": "CI runs it on every commit",
     "test-quick": "it is a part of `make test`",
+    "test-mutants": "it measures the tests, and its survivors need a reader",
     "test-release": "it is this program",
 }
 
