@@ -29,6 +29,9 @@
 //! Nothing stores the kind of a checksum: a block is intact if either function gives it. Random damage thus passes once
 //! in 2^31 times.
 
+#[cfg(feature = "testing")]
+pub mod testing;
+
 use std::{fmt, sync::LazyLock};
 
 /// The bytes in a block of a volume.
@@ -73,6 +76,13 @@ impl Checksum {
     pub const fn from_le_bytes(bytes: [u8; 4]) -> Self {
         Self(u32::from_le_bytes(bytes))
     }
+
+    #[inline]
+    fn new(hash: u32) -> Self {
+        #[cfg(feature = "testing")]
+        let hash = hash & testing::KEPT_BITS.get();
+        Self(hash)
+    }
 }
 
 impl fmt::Debug for Checksum {
@@ -85,10 +95,7 @@ impl ChecksumKind {
     /// Computes the checksum of a block.
     #[inline(never)]
     pub fn of(self, block: &[u8]) -> Checksum {
-        Checksum(match self {
-            Self::Crc32c => crc32c::crc32c(block),
-            Self::Xxh3 => twox_hash::XxHash3_64::oneshot(block) as u32,
-        })
+        Checksum::new(self.hash(block))
     }
 
     /// Computes the checksum of each 4 KiB block.
@@ -98,9 +105,9 @@ impl ChecksumKind {
 
     /// Returns the checksum of 4 KiB of zeros.
     pub fn of_zeros(self) -> Checksum {
-        static ZEROS: LazyLock<[Checksum; 2]> =
-            LazyLock::new(|| [ChecksumKind::Crc32c, ChecksumKind::Xxh3].map(|kind| kind.of(&[0; BLOCK_BYTES])));
-        ZEROS[self as usize]
+        static ZEROS: LazyLock<[u32; 2]> =
+            LazyLock::new(|| [ChecksumKind::Crc32c, ChecksumKind::Xxh3].map(|kind| kind.hash(&[0; BLOCK_BYTES])));
+        Checksum::new(ZEROS[self as usize])
     }
 
     /// Returns the checksum of this kind, if `block` matches `checksum`. Takes one pass if that is of this kind already.
@@ -117,6 +124,13 @@ impl ChecksumKind {
             self.convert(*checksum, block).map(|converted| *checksum = converted).is_some()
         };
         data.len() == checksums.len() * BLOCK_BYTES && checksums.iter_mut().zip(data.chunks(BLOCK_BYTES)).all(convert)
+    }
+
+    fn hash(self, block: &[u8]) -> u32 {
+        match self {
+            Self::Crc32c => crc32c::crc32c(block),
+            Self::Xxh3 => twox_hash::XxHash3_64::oneshot(block) as u32,
+        }
     }
 
     const fn other(self) -> Self {

@@ -26,12 +26,17 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// Hashes the bytes of a block.
     pub fn of(block: &[u8]) -> Self {
+        planted!(ChecksumAsDigest => return Self::of_checksum(block));
+        Self::sha256(block)
+    }
+
+    fn sha256(block: &[u8]) -> Self {
         let digest = ring::digest::digest(&ring::digest::SHA256, block);
         Self(digest.as_ref().try_into().expect("a SHA-256 has 32 bytes"))
     }
 
     pub(crate) fn of_zeros() -> Self {
-        static ZEROS: LazyLock<Digest> = LazyLock::new(|| Digest::of(&[0; BLOCK_SIZE as usize]));
+        static ZEROS: LazyLock<Digest> = LazyLock::new(|| Digest::sha256(&[0; BLOCK_SIZE as usize]));
         *ZEROS
     }
 }

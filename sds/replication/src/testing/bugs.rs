@@ -4,10 +4,11 @@
 
 use std::cell::Cell;
 
+use pflex_checksum::ChecksumKind;
 use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
 
 use crate::{
-    Body, Effect, Extent, LayerBlock, Message, VerifiedChunk, primary::window::WriteWindow, state::ReplicaState,
+    Body, Digest, Effect, Extent, LayerBlock, Message, VerifiedChunk, primary::window::WriteWindow, state::ReplicaState,
 };
 
 thread_local! {
@@ -18,6 +19,8 @@ thread_local! {
 /// A deliberate violation of one replication rule, which the simulator must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bug {
+    /// S42: blocks count as equal if their CRC32C is.
+    ChecksumAsDigest,
     /// Injected bug: a primary starts a new epoch without making the replicas identical (safety rule S1).
     SkipReconcile,
     /// Injected bug: a replica that restarted from older files is trusted to be up to date (safety rule S26).
@@ -187,6 +190,13 @@ pub enum Bug {
 impl Bug {
     pub(crate) fn is_planted(self) -> bool {
         PLANTED.get() == Some(self)
+    }
+}
+
+impl Digest {
+    pub(crate) fn of_checksum(block: &[u8]) -> Self {
+        let checksum = ChecksumKind::Crc32c.of(block).to_le_bytes();
+        Self(std::array::from_fn(|at| checksum[at % checksum.len()]))
     }
 }
 
