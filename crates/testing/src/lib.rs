@@ -4,6 +4,7 @@ pub mod blocks;
 pub mod links;
 mod ports;
 mod skip;
+pub mod tagged;
 
 pub use ports::Ports;
 pub use skip::{found_or_skip, skip_for, skip_if};

@@ -42,11 +42,14 @@ pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 
 /// Returns an in-memory test disk of `units` allocation units, formatted for SDS `n`.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-    let cluster = CLUSTER;
-    let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
+    format(n, Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() }, false)
+}
+
+/// Returns an in-memory test disk, formatted for SDS `n`.
+fn format(n: u8, geometry: Geometry, self_contained: bool) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
     let uuid = DeviceUuid::from_bytes([n + 1; 16]);
-    let format = FormatConfig { cluster, sds: SdsId(n.into()), uuid, journal_bytes: Some(0), self_contained: false };
+    let format = FormatConfig { cluster: CLUSTER, sds: SdsId(n.into()), uuid, journal_bytes: Some(0), self_contained };
     Store::format(device.as_ref(), geometry, meta.as_ref(), &format).unwrap();
     (device, meta)
 }

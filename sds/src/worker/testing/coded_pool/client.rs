@@ -44,8 +44,17 @@ pub(super) const fn blocks(first: u32, count: u32) -> Extent {
 }
 
 impl Pool {
-    /// Writes data that compresses well, but that no other block or write has.
+    /// Writes data as applications do. In a compressed pool it must compress.
     pub(super) async fn write(&mut self, index: u64, extent: Extent) -> Result<(), RefusalCode> {
+        if self.mdm.is_compressed() {
+            return self.write_filler(index, extent).await;
+        }
+        self.write_data(index, extent, pflex_testing::blocks::data(self.client.operations, extent.length as usize))
+            .await
+    }
+
+    /// Writes data that compresses well and is quick to make, for the tests of space.
+    pub(super) async fn write_filler(&mut self, index: u64, extent: Extent) -> Result<(), RefusalCode> {
         let block = |number: u32| (self.client.operations << 16 | 0xff00 | u64::from(number)).to_le_bytes().repeat(512);
         let mut data = (0..extent.length.div_ceil(BLOCK_SIZE)).map(block).collect::<Vec<_>>().concat();
         data.truncate(extent.length as usize);

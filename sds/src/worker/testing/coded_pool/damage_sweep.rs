@@ -111,7 +111,7 @@ impl Sample {
         // A record's data is not aligned in the journal.
         let mut with_data = |index, is_in: &dyn Fn(&u64) -> bool| {
             let find = |block| {
-                let data = pool.expected(VOLUME, index, blocks(block, 1))[..64].to_vec();
+                let data = pool.expected(VOLUME, index, blocks(block, 1))[2048..][..64].to_vec();
                 disk.find_pages(|page| page.windows(64).any(|it| it == data)).into_iter().find(is_in)
             };
             (0..2).filter_map(find).collect::<Vec<u64>>()

@@ -20,7 +20,7 @@ use std::{
 
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
-    ids::{DeviceUuid, LogTime, Member, SdsId},
+    ids::{LogTime, Member},
     pb::ComparisonOrder,
 };
 use rand::SeedableRng as _;
@@ -32,7 +32,7 @@ use super::{CLUSTER, config_for};
 use crate::{
     device::MemoryDevice,
     replication::{Event, Time, limits::TICK},
-    store::{FormatConfig, Geometry, MemoryMeta, MetaError, OpenError, Store, StoreConfig},
+    store::{Geometry, MemoryMeta, MetaError, OpenError, Store, StoreConfig},
     worker::{
         Report,
         disk::reader::ReadCompletion,
@@ -75,11 +75,7 @@ fn format(n: u32, units: u32, self_contained: bool) -> Disk {
     // The metadata's minimum size would take too large a share of these small devices.
     let geometry =
         if self_contained { Geometry { units: units - 1, ..geometry.with_metadata().unwrap() } } else { geometry };
-    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
-    let uuid = DeviceUuid::from_bytes([n as u8 + 1; 16]);
-    let format = FormatConfig { cluster: CLUSTER, sds: SdsId(n), uuid, journal_bytes: Some(0), self_contained };
-    Store::format(device.as_ref(), geometry, meta.as_ref(), &format).unwrap();
-    (device, meta)
+    super::format(n as u8, geometry, self_contained)
 }
 
 impl Pool {

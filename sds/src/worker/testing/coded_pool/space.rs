@@ -49,10 +49,10 @@ fn a_full_pool_overwrites_compressed_data_with_data_that_shrinks_as_much() {
     run(async {
         let mut pool = Pool::full_and_compressed().await;
         pool.mdm.set_compression(Compression::Lz4);
-        assert_eq!(pool.write(500, Extent::CHUNK).await, Err(RefusalCode::NoSpace));
+        assert_eq!(pool.write_filler(500, Extent::CHUNK).await, Err(RefusalCode::NoSpace));
         for extent in [Extent::CHUNK, blocks(10, 220)] {
             for index in 0..COMPRESSED {
-                assert_eq!(pool.write(index, extent).await, Ok(()), "chunk {index}, {extent:?}");
+                assert_eq!(pool.write_filler(index, extent).await, Ok(()), "chunk {index}, {extent:?}");
                 if index % 16 == 0 {
                     pool.tick().await;
                 }
@@ -70,14 +70,14 @@ fn overwrites_that_shrink_less_leave_a_full_pool_enough_space_to_seal() {
         // Half of the working space takes the shards of 64 chunks.
         assert!((50..80).contains(&grown), "{grown} chunks");
         for index in COMPRESSED..COMPRESSED + 50 {
-            pool.write(index, blocks(10, 220)).await.expect("other overwrites continue");
+            pool.write_filler(index, blocks(10, 220)).await.expect("other overwrites continue");
             pool.tick().await;
         }
         for index in 0..grown {
             pool.trim(index, Extent::CHUNK).await;
         }
         pool.wait_for_reports().await;
-        pool.write(grown, Extent::CHUNK).await.expect("there is space again");
+        pool.write_filler(grown, Extent::CHUNK).await.expect("there is space again");
     });
 }
 
@@ -104,7 +104,7 @@ fn a_sparse_chunk_gives_up_its_unit_although_layer_0_is_retired() {
     run(async {
         let mut pool = Pool::with_base_layer().await;
         for index in 0..8 {
-            pool.write(index, blocks(7, 1)).await.unwrap();
+            pool.write_filler(index, blocks(7, 1)).await.unwrap();
         }
         pool.snapshot(2);
         pool.delete(2);
@@ -117,10 +117,10 @@ fn a_sparse_chunk_gives_up_its_unit_although_layer_0_is_retired() {
 fn a_sparse_chunk_gives_up_its_unit_although_it_has_coded_layers() {
     run(async {
         let mut pool = Pool::with_base_layer().await;
-        pool.write(0, blocks(7, 1)).await.unwrap();
+        pool.write_filler(0, blocks(7, 1)).await.unwrap();
         for snapshot in 2..4 {
             pool.snapshot(snapshot);
-            pool.write(0, Extent::CHUNK).await.unwrap();
+            pool.write_filler(0, Extent::CHUNK).await.unwrap();
         }
         assert!(!pool.has_no_local_blocks(), "the layers must come before the first seal");
         pool.until("the unit is free", Pool::has_no_local_blocks).await;

@@ -71,7 +71,7 @@ impl Pool {
     pub(super) async fn fill(&mut self, first: u64, most: u64, extents: &[Extent]) -> u64 {
         for index in first..most {
             for extent in extents {
-                if let Err(code) = self.write(index, *extent).await {
+                if let Err(code) = self.write_filler(index, *extent).await {
                     assert_eq!(code, RefusalCode::NoSpace);
                     return index;
                 }
@@ -303,14 +303,14 @@ fn writers_that_outrun_sealing_wait_for_credit_and_are_reported() {
         let is_slowed = |pool: &Pool| pool.reports().iter().any(|pg| pg.writers_slowed);
         // These take more than half of the working space, which the primaries notice only at a tick.
         for index in 0..44 {
-            pool.write(index, blocks(10, 220)).await.unwrap();
+            pool.write_filler(index, blocks(10, 220)).await.unwrap();
         }
         pool.tick().await;
         assert!(!is_slowed(&pool));
         // An overwrite adds no data, so it waits for nothing but credit, of which a device saves 1,024 blocks.
         let waits = pool.count(|it| &it.erasure.write_waits);
         for index in 44..56 {
-            pool.write(index, blocks(10, 220)).await.unwrap();
+            pool.write_filler(index, blocks(10, 220)).await.unwrap();
         }
         assert!(pool.count(|it| &it.erasure.write_waits) > waits && is_slowed(&pool));
         pool.until("the report ends", |pool| !is_slowed(pool)).await;
@@ -356,7 +356,7 @@ fn a_full_pool_is_overwritten_trimmed_and_deleted() {
 
         // Seals start only at a tick, so the writer outruns them.
         for index in 0..chunks {
-            pool.write(index, blocks(10, 220)).await.expect("an overwrite waits, but never fails");
+            pool.write_filler(index, blocks(10, 220)).await.expect("an overwrite waits, but never fails");
             if index % 16 == 0 {
                 pool.tick().await;
             }
@@ -387,7 +387,7 @@ fn a_full_pool_seals_without_a_holder_that_is_down() {
         let chunks = pool.fill(0, 200, &[Extent::CHUNK]).await;
         pool.cut_power(3);
         for index in 0..chunks {
-            pool.write(index, blocks(10, 220)).await.unwrap();
+            pool.write_filler(index, blocks(10, 220)).await.unwrap();
             pool.tick().await;
         }
         assert!(pool.mdm.pgs.iter().all(|pg| pg.complete_device_ids.len() == 2), "seals skip the holder (E9)");

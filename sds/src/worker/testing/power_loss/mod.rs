@@ -38,6 +38,7 @@ use pflex_proto::{
     },
     sizes_and_chunk_to_pg::{BLOCK_SIZE, BLOCKS_PER_CHUNK},
 };
+use pflex_testing::tagged;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use replica_fixture::TestReplica;
@@ -49,7 +50,6 @@ mod snapshot_reference_model;
 
 const CHUNKS: u64 = 6;
 const CLIENT: ClientKey = ClientKey { sdc: SdcId(3), volume: VolumeId(4) };
-const BLOCK: usize = BLOCK_SIZE as usize;
 /// Number of simulated power losses per run.
 const POWER_LOSSES: usize = 80;
 
@@ -361,7 +361,7 @@ impl Pair {
         }
         self.operation += 1;
         let request = RequestId(self.operation);
-        let bytes = tag.to_le_bytes().repeat(blocks.bytes() / 4);
+        let bytes = tagged::data(tag, blocks.count().into());
         let fua = self.writeback && self.operation.is_multiple_of(7);
         let write = ClientWrite {
             request,
@@ -465,7 +465,7 @@ impl Pair {
                 let (theirs, own) = (content.pop().expect("two replicas"), content.pop().expect("two replicas"));
                 assert_eq!(own.0, theirs.0, "I4: chunk {index} has one version");
                 assert!(own.1 == theirs.1, "I4: chunk {index} is the same on both replicas");
-                tags.push(own.1.chunks_exact(BLOCK).map(tag).collect::<Vec<_>>());
+                tags.push(tagged::tags(&own.1));
             }
             if let Some(Volumes { tree, .. }) = &self.volumes {
                 let [own, theirs] =
@@ -498,11 +498,6 @@ fn sorted(operations: OperationSnapshot) -> Vec<String> {
     let mut all: Vec<_> = operations.entries.iter().map(|entry| format!("{entry:?}")).collect();
     all.sort_unstable();
     all
-}
-
-fn tag(block: &[u8]) -> u32 {
-    assert!(block[4..] == block[..BLOCK - 4], "a torn block");
-    u32::from_le_bytes(block[..4].try_into().expect("four bytes"))
 }
 
 async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
