@@ -6,39 +6,27 @@
 
 use std::collections::BTreeMap;
 
-use futures::FutureExt as _;
-use pflex_common::clock::MonotonicTime;
+use bytes::Bytes;
 use pflex_proto::{
-    auth::io_token::Token,
-    data::IoHeader,
     frame::FrameKind,
-    ids::{ByteOffset, ChunkId, LayerId, LogTime, OperationId, SdcId, SessionId, VolumeId},
+    ids::{ByteOffset, ChunkId, LayerId, OperationId, SdcId, VolumeId},
     layer_tree::View,
-    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate, pg_of},
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE, locate},
 };
+use pflex_testing::blocks;
 use rand::{RngExt, seq::IteratorRandom};
 
-use super::{CheckResult, STEPS, SentFrame, World, mdm_leader::Volume, nodes::NODES};
-use crate::{
-    checksummed_payload::Payload,
-    io_authorization::{Authorization, ConnectionId, IoIntent, test_authorization},
-    replication::{ClientKey, ClientWrite, Extent, Head, WriteKind},
-    store::BlockRange,
-    worker::{
-        event_loop::Worker,
-        io::{
-            gate::AdmittedRequest,
-            pending_requests::{PendingRequest, RequestKind},
-            trace_spans::RequestSpan,
-        },
-    },
+use super::{
+    CheckResult, SentFrame, World,
+    mdm_leader::Volume,
+    requests::{Action, Request},
 };
+use crate::store::BlockRange;
 
 /// The number of blocks ("cells") modelled per simulated volume: the first two of each of three chunks.
 pub(super) const CELLS: usize = 6;
-pub(super) const SIZE: u64 = 3 * CHUNK_SIZE as u64;
-/// The connection id that all simulated clients share.
-pub(super) const CLIENT: ConnectionId = ConnectionId(u64::MAX);
+pub(super) const CHUNKS: u64 = 9;
+pub(super) const SIZE: u64 = CHUNKS * CHUNK_SIZE as u64;
 pub(super) const SDC: SdcId = SdcId(1);
 
 type Content = [u64; CELLS];
@@ -208,28 +196,18 @@ impl World {
     pub(super) fn send_io(&mut self) {
         let low_water = OperationId(self.clients.operations.keys().next().copied().unwrap_or(0));
         for (id, operation) in self.clients.operations.iter_mut().filter(|(_, operation)| operation.at.is_none()) {
-            let odds = if operation.has_run && self.step < STEPS { 300 } else { 8 };
+            let odds = if operation.has_run && self.has_faults { 300 } else { 8 };
             if operation.issued != self.step && !self.random.random_ratio(1, odds) {
                 continue;
             }
-            let map = &self.nodes.all[self.random.random_range(0..NODES)].worker.env.map;
-            let Some(volume) = map.volumes.get(&operation.volume) else { continue };
-            let (index, offset) = locate(ByteOffset(offset_of(operation.cell)));
-            let config = &map.pgs[&map.pg_of(volume, index).unwrap()];
-            let chunk = ChunkId { vtree: volume.vtree, layer: volume.layer, index };
-            let io = IoHeader {
-                session: SessionId(1),
-                session_sequence: 1,
-                volume: volume.id,
-                pg: config.pg,
-                epoch: config.epoch,
-                chunk,
-                offset,
-                length: BLOCK_SIZE,
+            let action = match (operation.writes, operation.value) {
+                (false, _) => Action::Read,
+                (true, 0) => Action::Trim,
+                (true, value) => Action::Write(Bytes::copy_from_slice(&block_of(value))),
             };
-            let node = config.primary.unwrap().0 as usize - 1;
-            operation.at =
-                admit(&mut self.nodes.all[node].worker, io, (OperationId(*id), low_water), operation).map(|()| node);
+            let offset = offset_of(operation.cell);
+            let request = Request { volume: operation.volume, offset, length: BLOCK_SIZE, action };
+            operation.at = self.nodes.send(&mut self.random, (SDC, OperationId(*id), low_water), &request);
         }
     }
 
@@ -240,8 +218,11 @@ impl World {
             FrameKind::Refusal => {
                 _ = self.clients.operations.insert(frame.request_id, Operation { at: None, ..operation })
             }
-            FrameKind::ReadReply if value_of(&frame.payload) != value => {
-                return Err(format!("block {cell} of volume {volume} reads {}, not {value}", value_of(&frame.payload)));
+            FrameKind::ReadReply if value_of(&frame.payload)? != value => {
+                return Err(format!(
+                    "block {cell} of volume {volume} reads {}, not {value}",
+                    value_of(&frame.payload)?
+                ));
             }
             FrameKind::WriteReply if !operation.has_run => {
                 self.clients.history(volume, cell).push(Written { value, issued, acknowledged: self.step });
@@ -256,29 +237,29 @@ impl World {
         Ok(())
     }
 
-    fn view_of(&self, volume: Volume) -> View {
+    pub(super) fn view_of(&self, volume: Volume) -> View {
         self.leader.trees.get(&volume.tree).cloned().unwrap_or_default().view(volume.head)
     }
 
-    /// Returns the chunk and block of a modelled volume block (cell), and the simulated nodes that store it.
-    fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, [usize; 2]) {
+    /// Returns the chunk and block of a modelled volume block (cell), and the simulated nodes that have it in sync.
+    fn locate(&self, volume: Volume, cell: usize) -> (ChunkId, BlockRange, Vec<usize>) {
         let (index, offset) = locate(ByteOffset(offset_of(cell)));
-        let pg_index = pg_of(volume.tree, index, self.leader.pgs.len() as u32);
         let stack = ChunkId { vtree: volume.tree, layer: LayerId(0), index };
-        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), self.leader.pgs[pg_index.0 as usize].1)
+        let nodes = self.leader.pgs[self.pg_of(stack)].in_sync.clone();
+        (stack, BlockRange::from_bytes(offset, BLOCK_SIZE).unwrap(), nodes)
     }
 
-    /// Reads a volume's content from the stores. Fails if the two replicas differ (layer rule L7).
+    /// Reads a volume's content from the stores. Fails if the replicas differ (layer rule L7).
     pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
         let (view, mut content) = (self.view_of(volume), [0; CELLS]);
         for (cell, value) in content.iter_mut().enumerate() {
             let (stack, block, nodes) = self.locate(volume, cell);
-            let reads = nodes.map(|node| self.nodes.all[node].worker.store.read_through(&view, stack, block));
-            let [one, other] = reads.map(|read| value_of(&read.now_or_never().unwrap().unwrap().data));
-            if one != other {
-                return Err(format!("the replicas of block {cell} of {volume:?} have {one} and {other}"));
+            let read = |node: &usize| value_of(&self.nodes.all[*node].read(&view, stack, block)?);
+            let values = nodes.iter().map(read).collect::<Result<Vec<_>, _>>()?;
+            if values.iter().any(|other| *other != values[0]) {
+                return Err(format!("the replicas {nodes:?} of block {cell} of {volume:?} have {values:?}"));
             }
-            *value = one;
+            *value = values[0];
         }
         Ok(content)
     }
@@ -287,7 +268,8 @@ impl World {
     pub(super) fn is_merged_and_counted(&self) -> bool {
         let counts: Vec<_> = self.nodes.all.iter().map(|node| node.worker.env.counters.usage.borrow()).collect();
         let is_right = |id: &VolumeId| {
-            let written = self.clients.content(*id).iter().filter(|value| **value != 0).count();
+            let written =
+                self.clients.content(*id).iter().filter(|value| **value != 0).count() + self.extents.blocks(*id);
             counts.iter().filter_map(|count| count.volumes.get(&id.0)).sum::<u64>() == written as u64
         };
         counts.iter().all(|count| count.revision == self.leader.map.revision.0)
@@ -295,14 +277,10 @@ impl World {
             && self.leader.volumes.keys().all(is_right)
     }
 
-    /// Checks that both replicas have the model's content, and that diffs between volumes of a tree list the right
-    /// blocks.
-    pub(super) fn check_stores(&mut self) -> CheckResult {
+    /// Checks that diffs between volumes of a tree list the right blocks.
+    pub(super) fn check_differences(&mut self) -> CheckResult {
         for (id, volume) in self.leader.volumes.clone() {
-            let (stored, content) = (self.stored(volume)?, self.clients.content(id));
-            if stored != content {
-                return Err(format!("the stores have {stored:?} of volume {id}, not {content:?}"));
-            }
+            let content = self.clients.content(id);
             let relatives = self.leader.volumes.iter().filter(|(_, other)| other.tree == volume.tree);
             for ((other, base), cell) in relatives.flat_map(|other| (0..CELLS).map(move |cell| (other, cell))) {
                 let (stack, block, nodes) = self.locate(volume, cell);
@@ -323,59 +301,13 @@ impl World {
     }
 }
 
-fn value_of(block: &[u8]) -> u64 {
-    block.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
+/// Returns the value of a cell, after checking all its bytes. A hole has no bytes.
+pub(super) fn value_of(bytes: &[u8]) -> Result<u64, String> {
+    let Some(block) = bytes.first_chunk().filter(|block| **block != [0; blocks::BLOCK]) else { return Ok(0) };
+    let [value, ..] = blocks::label_of(block);
+    (*block == block_of(value)).then_some(value).ok_or_else(|| format!("a block labelled {value} was never written"))
 }
 
-/// Does what `ClientIo::on_frame` does, without a session. Returns `None` if the request is refused.
-fn admit(
-    worker: &mut Worker,
-    io: IoHeader,
-    (id, low_water): (OperationId, OperationId),
-    operation: &Operation,
-) -> Option<()> {
-    let token =
-        Token { sdc: SDC, volume: io.volume, expires: LogTime(u64::MAX), ..test_authorization().token().clone() };
-    let (cluster, process, now) = (token.cluster, token.process, worker.env.auth_context());
-    let authorization = Authorization::new(token, cluster, SDC, process, io.volume, now).ok()?;
-    let (intent, kind) =
-        if operation.writes { (IoIntent::Write, RequestKind::Write) } else { (IoIntent::Read, RequestKind::Read) };
-    authorization.check_io(&io, intent, now).ok()?;
-    let extent = Extent { offset: io.offset, length: io.length };
-    let request = worker.requests.add(PendingRequest {
-        connection: CLIENT,
-        frame_request_id: id.0,
-        sdc: SDC,
-        volume: io.volume,
-        pg: io.pg,
-        extent,
-        kind,
-        admitted_at: MonotonicTime::now(),
-        reserved_chunk: None,
-        authorization: Some(authorization),
-        recalled: false,
-        written_bytes: 0,
-        span: RequestSpan::default(),
-    });
-    let data = || Payload::computed(operation.value.to_le_bytes().repeat(BLOCK_SIZE as usize / 8).into());
-    let write = operation.writes.then(|| ClientWrite {
-        request,
-        epoch: io.epoch,
-        client: ClientKey { sdc: SDC, volume: io.volume },
-        operation: id,
-        low_water,
-        chunk: io.chunk,
-        head: Head::default(),
-        extent,
-        kind: if operation.value == 0 { WriteKind::Zeroes } else { WriteKind::Data(data()) },
-        merge: false,
-        creates_chunk: false,
-        spare: false,
-        fua: false,
-        trace: None,
-    });
-    let (_, requests, mut cx) = worker.client_io();
-    requests.submit(&mut cx, request, AdmittedRequest { io, write });
-    worker.settle();
-    Some(())
+fn block_of(value: u64) -> [u8; blocks::BLOCK] {
+    blocks::labelled([value, 0, 0, 0])
 }

@@ -10,18 +10,21 @@ use pflex_proto::{
     ids::{ByteOffset, LayerId, PoolId, Revision, VolumeId, VtreeId},
     layer_tree::{Move, Tree},
     pb::{self, CutOrder, CutStep, LayersReport, layers_report::Report},
+    rebuild_policy::{RebuildMode, RebuildPolicy},
+    sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 use rand::{RngExt, seq::IteratorRandom};
 use tokio::sync::mpsc;
 
 use super::{
-    Bug, CheckResult, Focus, STEPS, World,
+    Bug, CheckResult, Focus, Scenario, World,
     clients::{CELLS, SIZE, offset_of},
     nodes::{NODES, Nodes},
+    placement::Pg,
 };
 use crate::worker::testing::CLUSTER;
 
-const POOL: PoolId = PoolId(1);
+pub(super) const POOL: PoolId = PoolId(1);
 const MAX_VOLUMES: usize = 6;
 const MAX_WRITABLE: usize = 3;
 
@@ -33,9 +36,6 @@ pub(super) struct Volume {
     /// The volume from which this read-only snapshot was taken; `None` for a writable volume.
     pub(super) origin: Option<VolumeId>,
 }
-
-/// A simulated PG: its epoch, and its two nodes with the primary first.
-pub(super) type PgModel = (u64, [usize; 2]);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum BarrierPurpose {
@@ -63,10 +63,12 @@ struct Barrier {
 pub(super) struct Leader {
     pub(super) map: Arc<ClusterMap>,
     pub(super) writeback: bool,
-    pub(super) pgs: Vec<PgModel>,
+    content_checks: bool,
+    pub(super) pgs: Vec<Pg>,
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
     pub(super) trees: BTreeMap<VtreeId, Tree>,
     pub(super) inbox: (mpsc::Sender<LayersReport>, mpsc::Receiver<LayersReport>),
+    /// The commands that have finished since the last step.
     pub(super) finished: Vec<&'static str>,
     last_id: u64,
     barrier: Option<Barrier>,
@@ -85,12 +87,13 @@ impl BarrierPurpose {
 
 impl Leader {
     /// Creates a simulated MDM leader with two volumes that have no snapshots.
-    pub(super) fn new(writeback: bool) -> Self {
+    pub(super) fn new(Scenario { writeback, content_checks, copies, .. }: Scenario) -> Self {
         let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, origin: None });
         Self {
             map: Arc::default(),
             writeback,
-            pgs: (0..4).map(|index| (1, [index % NODES, (index + 1) % NODES])).collect(),
+            content_checks,
+            pgs: (0..4).map(|index| Pg::new(index, copies)).collect(),
             volumes: [1, 2].map(volume).into(),
             trees: BTreeMap::new(),
             inbox: mpsc::channel(1024),
@@ -103,6 +106,11 @@ impl Leader {
 
     pub(super) const fn is_idle(&self) -> bool {
         self.barrier.is_none() && self.moving.is_none()
+    }
+
+    /// Returns whether the running command will copy or replace the content of volumes.
+    pub(super) fn reads_content(&self) -> bool {
+        self.barrier.as_ref().is_some_and(|barrier| !matches!(barrier.purpose, BarrierPurpose::Round { .. }))
     }
 
     /// Returns whether a snapshot attempt that can still succeed has ordered the devices to pause IO.
@@ -128,7 +136,7 @@ impl Leader {
             from.insert(id, volume.head);
             self.volumes.insert(id, Volume { head, ..volume });
         }
-        let (since, primaries) = (self.map.revision.0 + 1, self.pgs.iter().map(|(_, nodes)| nodes[0]).collect());
+        let (since, primaries) = (self.map.revision.0 + 1, self.pgs.iter().map(Pg::primary).collect());
         let (step, answers) = (CutStep::Prepare, BTreeSet::new());
         self.barrier = Some(Barrier { purpose, since, from, void: false, failed: false, primaries, step, answers });
     }
@@ -152,22 +160,14 @@ impl Leader {
         self.settle();
         let revision = self.map.revision.0 + 1;
         let members = || (0..NODES).map(|node| pb::Member::from(nodes.member(node)));
+        let is_alive = |id: u32| nodes.is_present(id as usize - 1);
         let device = |pb::Member { device_id: id, sds_id, incarnation }| pb::Device {
             id,
             sds_id,
             incarnation,
             uuid: vec![1; 16],
-            alive: true,
+            alive: is_alive(id),
             pool_id: POOL.0,
-            ..Default::default()
-        };
-        let group = |(index, (epoch, replicas)): (u32, &PgModel)| pb::Pg {
-            id: Some(pb::PgId { pool_id: POOL.0, index }),
-            epoch: *epoch,
-            primary_device_id: nodes.member(replicas[0]).device.0,
-            in_sync: replicas.map(|node| nodes.member(node).into()).into(),
-            replica_device_ids: replicas.map(|node| nodes.member(node).device.0).into(),
-            volatility: 1,
             ..Default::default()
         };
         let tree = |(id, tree): (&VtreeId, &Tree)| pb::Tree {
@@ -180,17 +180,22 @@ impl Leader {
             cluster_id: CLUSTER.as_bytes().to_vec(),
             revision,
             cluster_generation: 1,
+            content_checks: self.content_checks,
             pools: vec![pb::Pool {
                 id: POOL.0,
-                copies: 2,
+                copies: self.pgs[0].replicas.len() as u32,
                 pg_count,
                 first_pg_count: 4,
                 write_policy,
+                // The pacer follows the real clock.
+                rebuild: Some(RebuildPolicy { mode: RebuildMode::Unlimited, ..RebuildPolicy::default() }.into()),
                 ..Default::default()
             }],
-            sds: members().map(|member| pb::Sds { id: member.sds_id, alive: true, ..Default::default() }).collect(),
+            sds: members()
+                .map(|member| pb::Sds { id: member.sds_id, alive: is_alive(member.device_id), ..Default::default() })
+                .collect(),
             devices: members().map(device).collect(),
-            pgs: (0..).zip(&self.pgs).map(group).collect(),
+            pgs: (0..).zip(&self.pgs).map(|(index, pg)| pg.message(index, nodes)).collect(),
             volumes: self.volumes.iter().map(|(id, volume)| self.message(*id, volume, bug)).collect(),
             trees: self.trees.iter().map(tree).collect(),
             last_volume_id: Some(self.last_id),
@@ -217,7 +222,9 @@ impl Leader {
             epoch: 1,
             head_layer_id: Some(volume.head.0),
             frozen: volume.origin.is_some(),
-            mappings: vec![pb::Mapping { sdc_id: 1, access: pb::Access::ReadWrite.into(), ..Default::default() }],
+            mappings: [1, 2]
+                .map(|sdc_id| pb::Mapping { sdc_id, access: pb::Access::ReadWrite.into(), ..Default::default() })
+                .into(),
             cut: barrier,
             ..Default::default()
         }
@@ -226,7 +233,7 @@ impl Leader {
 
 impl World {
     pub(super) fn begin_command(&mut self) {
-        if !self.leader.is_idle() || self.clients.has_invisible_write() {
+        if !self.leader.is_idle() || !self.extents.is_idle() || self.clients.has_invisible_write() {
             return;
         }
         let (leader, random) = (&mut self.leader, &mut self.random);
@@ -237,6 +244,7 @@ impl World {
             writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
         let may_add = leader.volumes.len() < MAX_VOLUMES;
         self.clients.begin_command();
+        self.is_command_in_absence = self.nodes.absent.is_some();
         let draw = match (self.focus, volume.origin, random.random_range(0..16)) {
             (Focus::LateOrders | Focus::Failovers, None, 5..) => 0,
             (Focus::Reshaping, None, 10..) => 5,
@@ -248,7 +256,11 @@ impl World {
             (None, 0..5, _) if may_add => leader.begin_attempt(BarrierPurpose::Snapshots, writable),
             (None, 5..=8, _) if volume.size < SIZE => _ = leader.volumes.insert(id, Volume { size: SIZE, ..volume }),
             (None, 5, _) => {
-                let size = offset_of(random.random_range(1..CELLS));
+                let size = if self.absences.is_some() && random.random_ratio(3, 4) {
+                    random.random_range(1..SIZE / u64::from(BLOCK_SIZE)) * u64::from(BLOCK_SIZE)
+                } else {
+                    offset_of(random.random_range(1..CELLS))
+                };
                 leader.begin_attempt(BarrierPurpose::Shrink { size, must_be_empty: random.random() }, vec![id]);
             }
             (None, 6, _) => {
@@ -271,13 +283,16 @@ impl World {
             }
             (Some(_), 0..2, _) if writable.len() < MAX_WRITABLE => {
                 let head = leader.grow(volume);
-                self.clients.add(leader.add(Volume { head, origin: None, ..volume }), self.clients.content(id));
+                let clone = leader.add(Volume { head, origin: None, ..volume });
+                self.clients.add(clone, self.clients.content(id));
+                self.extents.copy(id, clone);
                 leader.finished.push("clone");
             }
             (Some(_), 2, Some(relative)) => leader.begin_attempt(BarrierPurpose::Restore(id), vec![relative]),
             (Some(_), 3.., _) | (None, 9, _) if writable != [id] => {
                 leader.volumes.remove(&id);
                 self.clients.remove(id);
+                self.extents.truncate(id, 0);
                 leader.finished.push("delete");
             }
             _ => return,
@@ -313,7 +328,10 @@ impl World {
             return Ok(());
         }
         let prepared: BTreeSet<usize> = (0..NODES)
-            .filter(|node| self.nodes.all[*node].worker.env.counters.in_force.borrow().0 >= barrier.since)
+            .filter(|node| {
+                !self.nodes.is_present(*node)
+                    || self.nodes.all[*node].worker.env.counters.in_force.borrow().0 >= barrier.since
+            })
             .collect();
         let all_said = |step| barrier.primaries.iter().all(|node| barrier.answers.contains(&(step, *node)));
         barrier.step = match barrier.step {
@@ -329,7 +347,7 @@ impl World {
             _ => return Ok(()),
         };
         barrier.primaries.retain(|node| prepared.contains(node));
-        if self.focus == Focus::LateOrders && self.step < STEPS && barrier.step == CutStep::Close {
+        if self.focus == Focus::LateOrders && self.has_faults && barrier.step == CutStep::Close {
             self.nodes.all[self.random.random_range(0..NODES)].orders_from =
                 self.step + self.random.random_range(0..250);
         }
@@ -351,7 +369,9 @@ impl World {
         for (id, content) in closed {
             let volume = leader.volumes[&id];
             if matches!(purpose, BarrierPurpose::Snapshots | BarrierPurpose::Restore(_)) {
-                self.clients.add(leader.add(Volume { head: from[&id], origin: Some(id), ..volume }), content);
+                let snapshot = leader.add(Volume { head: from[&id], origin: Some(id), ..volume });
+                self.clients.add(snapshot, content);
+                self.extents.copy(id, snapshot);
             }
             match purpose {
                 BarrierPurpose::Snapshots => leader.finished.push("snapshot"),
@@ -359,12 +379,14 @@ impl World {
                     let (size, head) = (leader.volumes[&snapshot].size, leader.grow(leader.volumes[&snapshot]));
                     leader.volumes.insert(id, Volume { head, size, ..volume });
                     self.clients.replace(id, 0, content, self.clients.content(snapshot))?;
+                    self.extents.copy(snapshot, id);
                     leader.finished.push("restore");
                 }
                 BarrierPurpose::Shrink { size, must_be_empty } => {
+                    let loses_extents = self.extents.truncate(id, size);
                     if must_be_empty
                         && self.bug.is_none()
-                        && (0..CELLS).any(|cell| offset_of(cell) >= size && content[cell] != 0)
+                        && (loses_extents || (0..CELLS).any(|cell| offset_of(cell) >= size && content[cell] != 0))
                     {
                         return Err(format!("volume {id} shrinks to {size} over data: {content:?}"));
                     }
@@ -409,35 +431,12 @@ impl World {
         self.publish();
     }
 
-    pub(super) fn move_primary(&mut self, group: usize) {
-        let (epoch, nodes) = &mut self.leader.pgs[group];
-        *epoch += 1;
-        nodes.reverse();
-        self.primaries_changed();
-    }
-
-    pub(super) fn split_pgs(&mut self) {
-        if self.leader.pgs.len() == 4 && self.step > STEPS / 2 {
-            self.leader.pgs.iter_mut().for_each(|(epoch, _)| *epoch += 1);
-            self.leader.pgs.extend_from_within(..);
-            self.primaries_changed();
-        }
-    }
-
-    pub(super) fn after_restart(&mut self, node: usize) {
-        for (epoch, nodes) in &mut self.leader.pgs {
-            *epoch += 1;
-            nodes.sort_by_key(|replica| *replica == node);
-        }
-        self.primaries_changed();
-    }
-
     pub(super) fn grow_all(&mut self) {
         self.leader.volumes.values_mut().for_each(|volume| volume.size = SIZE);
         self.publish();
     }
 
-    fn primaries_changed(&mut self) {
+    pub(super) fn primaries_changed(&mut self) {
         if let Some(barrier) = &mut self.leader.barrier {
             barrier.void = self.bug != Some(Bug::NeverVoid);
             // With `Bug::NeverVoid`, the leader would wait forever for the old primaries and never hear from the new
@@ -447,7 +446,7 @@ impl World {
         self.publish();
     }
 
-    fn publish(&mut self) {
+    pub(super) fn publish(&mut self) {
         self.leader.publish(&self.nodes, self.bug);
     }
 }

@@ -4,27 +4,41 @@
 //!
 //! A seed generates writes, trims and reads; multi-volume snapshots, clones, deletions, restores, shrinks, growth and
 //! moves; and faults: late maps, late and duplicate orders, lost replies, primary changes, PG splits and power losses.
+//! [`absences`] adds evictions and resyncs, and [`replicas`] compares each replica alone with the model.
+//!
 //! `PFLEX_SEED` runs one seed, and `LAYERS_SEEDS` sets how many to run. Hash table order differs between runs, so a
 //! seed reproduces a failure often but not always.
 
+mod absences;
 mod clients;
+mod extents;
 mod mdm_leader;
+mod network;
 mod nodes;
+mod placement;
 mod ranged_queries;
+mod replicas;
+mod requests;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
+use pflex_checksum::testing::ShortChecksums;
 use pflex_proto::frame::FrameKind;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use self::{
+    absences::Absences,
     clients::Clients,
+    extents::Extents,
     mdm_leader::Leader,
     nodes::{NODES, Nodes},
 };
-use crate::io_authorization::ConnectionId;
+use crate::{
+    io_authorization::ConnectionId,
+    replication::testing::bugs::{self, PLANTED},
+};
 
 const STEPS: u64 = 4_000;
 /// The simulation steps, after fault injection stops, within which all work must finish.
@@ -85,6 +99,40 @@ impl Focus {
     }
 }
 
+/// The conditions of one run.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+struct Scenario {
+    seed: u64,
+    bug: Option<Bug>,
+    has_absences: bool,
+    copies: usize,
+    writeback: bool,
+    content_checks: bool,
+    short_checksums: bool,
+}
+
+impl Scenario {
+    const fn of(seed: u64) -> Self {
+        Self {
+            seed,
+            bug: None,
+            has_absences: false,
+            copies: 2,
+            writeback: seed % 3 == 2,
+            content_checks: seed % 7 < 4,
+            short_checksums: seed.is_multiple_of(2),
+        }
+    }
+
+    const fn with_absences(seed: u64) -> Self {
+        Self { has_absences: true, copies: if seed % 11 % 3 == 1 { 3 } else { 2 }, ..Self::of(seed) }
+    }
+}
+
+/// How often each thing happened that a test must reach.
+type Events = BTreeMap<String, usize>;
+
 /// The result of a simulator check of client IO or stored data; the error describes the violation.
 type CheckResult = Result<(), String>;
 
@@ -93,18 +141,25 @@ struct World {
     bug: Option<Bug>,
     focus: Focus,
     step: u64,
+    has_faults: bool,
     nodes: Nodes,
     leader: Leader,
     clients: Clients,
+    extents: Extents,
+    absences: Option<Absences>,
+    /// A node has been absent ever since the leader's command began.
+    is_command_in_absence: bool,
     /// The node that the simulator currently schedules only rarely, to make it slow.
     slow: Option<usize>,
+    events: Events,
 }
 
 impl World {
     async fn run_scenario(&mut self) -> CheckResult {
         self.leader.publish(&self.nodes, self.bug);
-        while self.step < STEPS {
+        while self.step < if self.absences.is_some() { absences::STEPS } else { STEPS } {
             self.inject_fault();
+            self.step_absences();
             self.advance().await?;
         }
         if self.bug.is_some() {
@@ -112,14 +167,28 @@ impl World {
             return Ok(());
         }
         self.slow = None;
+        self.has_faults = false;
+        self.end_absence();
+        self.run_without_faults(|world| world.extents.is_idle()).await?;
         self.run_without_faults(|world| world.leader.is_idle()).await?;
         self.grow_all();
         self.run_without_faults(|world| world.clients.is_idle()).await?;
+        self.run_without_faults(Self::is_in_sync).await?;
         self.read_everything();
         self.run_without_faults(|world| world.clients.is_idle()).await?;
         self.run_without_faults(Self::is_merged_and_counted).await?;
         self.run_without_faults(Self::is_drained_and_confirmed).await?;
-        self.check_stores()
+        self.check_all_replicas()?;
+        self.check_differences()?;
+        if self.absences.is_some() && !self.leader.writeback {
+            (0..NODES).for_each(|node| self.cut_power(node));
+            self.check_all_replicas()?;
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, event: &str) {
+        *self.events.entry(event.to_owned()).or_default() += 1;
     }
 
     /// S20: a request that is never answered would keep its device from confirming any map after a revocation.
@@ -138,7 +207,10 @@ impl World {
             1_010..1_014 => self.move_random_primary(),
             1_100..1_170 if self.focus == Focus::Failovers && self.leader.has_closed() => self.move_random_primary(),
             1_020..1_030 => self.nodes.advance_time(Duration::from_millis(41)),
-            1_030 if !self.leader.writeback => self.cut_power(),
+            1_030 if !self.leader.writeback => {
+                let node = self.random.random_range(0..NODES);
+                self.cut_power(node);
+            }
             1_031 => self.split_pgs(),
             _ => {}
         }
@@ -155,15 +227,25 @@ impl World {
         self.nodes.advance_time(Duration::from_micros(200));
         let node = self.random.random_range(0..NODES);
         if self.slow != Some(node) || self.random.random_ratio(1, 12) {
-            self.run_node(node).await;
+            self.run_node(node).await?;
         }
         self.send_io();
+        self.send_extents();
         self.route_frames()?;
         // The other injected bugs must be detected by their own checks.
         if self.step.is_multiple_of(7) && matches!(self.bug, None | Some(Bug::QueryCoversAllPgs)) {
             self.check_ranged_queries(node)?;
         }
-        self.step_leader()
+        self.step_leader()?;
+        for command in std::mem::take(&mut self.leader.finished) {
+            self.note(command);
+            if self.is_command_in_absence {
+                self.note(&format!("{command} in an absence"));
+            } else if self.nodes.absent.is_none() && !self.is_in_sync() {
+                self.note(&format!("{command} in a resync"));
+            }
+        }
+        Ok(())
     }
 
     async fn run_without_faults(&mut self, is_done: impl Fn(&Self) -> bool) -> CheckResult {
@@ -174,52 +256,88 @@ impl World {
             self.nodes.advance_time(Duration::from_micros(500));
             self.advance().await?;
         }
-        Err(format!("the simulation does not settle: {:?} {:?}", self.leader, self.clients))
+        Err(format!("the simulation does not settle: {:?} {:?} {:?}", self.leader, self.clients, self.extents.writes))
     }
 }
 
-/// Runs the simulation for one seed. Returns the names of the commands that the MDM leader finished.
-fn run(seed: u64, bug: Option<Bug>) -> Result<Vec<&'static str>, String> {
+/// Runs the simulation for one seed. Returns how often each event occurred.
+fn run(scenario: Scenario) -> Result<Events, String> {
+    let Scenario { seed, bug, .. } = scenario;
     println!("PFLEX_SEED={seed}");
+    let _short = scenario.short_checksums.then(ShortChecksums::begin);
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     tokio::task::LocalSet::new().block_on(&runtime, async {
-        let (nodes, leader) = (Nodes::new(bug), Leader::new(seed % 3 == 2));
-        let random = ChaCha8Rng::seed_from_u64(seed);
         let mut world = World {
-            random,
+            random: ChaCha8Rng::seed_from_u64(seed),
             bug,
             focus: Focus::of(seed),
             step: 0,
-            nodes,
-            leader,
+            has_faults: true,
+            nodes: Nodes::new(scenario),
+            leader: Leader::new(scenario),
             clients: Clients::default(),
+            extents: Extents::default(),
+            absences: scenario.has_absences.then(Absences::default),
+            is_command_in_absence: false,
             slow: None,
+            events: Events::new(),
         };
         let result = world.run_scenario().await.map_err(|why| format!("PFLEX_SEED={seed}, step {}: {why}", world.step));
-        result.map(|()| world.leader.finished)
+        result.map(|()| world.events)
     })
+}
+
+/// Runs the seeds that the environment asks for, or the first `least`, and then more until all `wanted` events occurred.
+fn run_seeds(scenario: fn(u64) -> Scenario, least: u64, wanted: &[&str]) {
+    let least = std::env::var("LAYERS_SEEDS").map_or(least, |value| value.parse().unwrap());
+    if let Some(seed) = pflex_proto::test_seed::seed_from_env() {
+        println!("{:?}", run(scenario(seed)).unwrap());
+        return;
+    }
+    let mut events = Events::new();
+    for seed in 0..least.max(MAX_SEEDS) {
+        for (event, count) in run(scenario(seed)).unwrap() {
+            *events.entry(event).or_default() += count;
+        }
+        if seed + 1 >= least && wanted.iter().all(|event| events.contains_key(*event)) {
+            return println!("{events:#?}");
+        }
+    }
+    panic!("not all of {wanted:?} occurred: {events:?}");
 }
 
 #[test]
 fn volumes_match_their_model_under_all_faults() {
-    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().unwrap());
-    if let Some(seed) = pflex_proto::test_seed::seed_from_env() {
-        run(seed, None).unwrap();
-        return;
-    }
-    let least = number("LAYERS_SEEDS").unwrap_or(15);
-    let mut finished: Vec<_> = (0..least).flat_map(|seed| run(seed, None).unwrap()).collect();
-    let mut further = least..MAX_SEEDS;
-    for what in ["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"] {
-        while !finished.contains(&what)
-            && let Some(seed) = further.next()
-        {
-            finished.extend(run(seed, None).unwrap());
-        }
-        let count = finished.iter().filter(|one| **one == what).count();
-        println!("{what}: {count}");
-        assert!(count > 0, "no {what} finished");
-    }
+    run_seeds(Scenario::of, 15, &["snapshot", "clone", "delete", "restore", "shrink", "refused shrink", "move"]);
+}
+
+#[test]
+fn each_resynced_replica_matches_the_model() {
+    let wanted = [
+        "snapshot in an absence",
+        "clone in an absence",
+        "delete in an absence",
+        "restore in an absence",
+        "shrink in an absence",
+        "snapshot in a resync",
+        "delete in a resync",
+        "power loss of a joiner",
+        "power loss of a source",
+        "replacement",
+        "resync",
+    ];
+    run_seeds(Scenario::with_absences, 6, &wanted);
+}
+
+/// The checksums have all their bits, so the data alone must expose the bug.
+#[test]
+fn a_resync_that_compares_crc32c_is_detected() {
+    PLANTED.set(Some(bugs::Bug::ChecksumAsDigest));
+    let found =
+        (0..20).find_map(|seed| run(Scenario { short_checksums: false, ..Scenario::with_absences(seed) }).err());
+    PLANTED.set(None);
+    let found = found.expect("a seed exposes the bug");
+    assert!(found.contains("replica"), "{found}");
 }
 
 #[test]
@@ -238,8 +356,9 @@ fn each_injected_bug_is_detected() {
         (Bug::QueryCoversAllPgs, Focus::Failovers),
     ];
     let is_missed = |(bug, focus): &(Bug, Focus)| {
-        let found =
-            (0..MAX_SEEDS).filter(|seed| Focus::of(*seed) == *focus).find_map(|seed| run(seed, Some(*bug)).err());
+        let found = (0..MAX_SEEDS)
+            .filter(|seed| Focus::of(*seed) == *focus)
+            .find_map(|seed| run(Scenario { bug: Some(*bug), ..Scenario::of(seed) }).err());
         println!("{bug:?}: {found:?}");
         found.is_none()
     };

@@ -1,37 +1,43 @@
-//! The simulator's workers and the network between them.
+//! The simulator's workers and their disks.
 
 use std::{
     collections::{HashMap, VecDeque},
+    pin::pin,
     sync::Arc,
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
+use bytes::Bytes;
+use futures::FutureExt as _;
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
-    codec::Wire as _,
-    data::CopyRequest,
-    frame::FrameKind,
-    ids::{DeviceId, LogTime, Member},
+    ids::{ChunkId, DeviceId, LogTime, Member},
+    layer_tree::View,
     pb::{CutOrder, CutStep},
+    rebuild_policy::RebuildPolicy,
 };
-use rand::RngExt;
+use rand::{Rng, RngExt};
 use tokio::sync::mpsc;
 
-use super::{Bug, CheckResult, SentFrame, World, clients::CLIENT};
+use super::{
+    Bug, CheckResult, Scenario, SentFrame, World,
+    network::{Encoded, deliver_frame},
+};
 use crate::{
-    checksummed_payload::Payload,
     device::MemoryDevice,
     io_authorization::ConnectionId,
-    replication::{Event, Message, RequestId, Time},
-    store::{MemoryMeta, MetaError},
+    replication::Time,
+    store::{BlockRange, Geometry, MemoryMeta, MetaError},
     worker::{
         Report,
         disk::reader::ReadCompletion,
         event_loop::Worker,
+        gc::stale_replicas::{RowDeleted, StaleReplicaGc},
+        network::wire::LastTrees,
+        pacing::resync_throttle::ResyncThrottle,
         recovery::{configs::PersistedConfigs, trees::PersistedTrees},
         testing,
-        volume_move::target::on_copy,
     },
 };
 
@@ -41,25 +47,33 @@ pub(super) struct Node {
     pub(super) worker: Worker,
     device: Arc<MemoryDevice>,
     meta: Arc<MemoryMeta>,
+    /// IO stays in flight for a while, and completes in any order.
+    has_slow_disk: bool,
     fetched: mpsc::UnboundedReceiver<ReadCompletion>,
     configs_persisted: mpsc::UnboundedReceiver<Result<(), MetaError>>,
+    rows_deleted: mpsc::UnboundedReceiver<RowDeleted>,
     reports: mpsc::Receiver<Report>,
+    /// The encoding's state on the link to each node.
+    pub(super) trees: [LastTrees; NODES],
     /// In flight to this node. Replication messages arrive in order; leader orders and move frames in any order.
-    messages: VecDeque<Message<Payload>>,
+    pub(super) messages: VecDeque<Encoded>,
     pub(super) orders: Vec<CutOrder>,
     /// The MDM leader's orders reach this node no sooner than at this simulation step.
     pub(super) orders_from: u64,
     /// Volume move frames in flight to this node, each with its sender's index as the connection id.
-    frames: Vec<SentFrame>,
+    pub(super) frames: Vec<SentFrame>,
 }
 
 pub(super) struct Nodes {
     pub(super) all: Vec<Node>,
+    /// The node that reaches no other node, no client and no MDM.
+    pub(super) absent: Option<usize>,
+    scenario: Scenario,
     now: Time,
 }
 
 impl Node {
-    fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, bug: Option<Bug>) -> Self {
+    fn open(index: usize, (device, meta): (Arc<MemoryDevice>, Arc<MemoryMeta>), now: Time, scenario: Scenario) -> Self {
         let (mut config, reports) = testing::config_of(index as u8 + 1, device.clone(), &meta);
         // The first node reads rows as from the page cache; the others wait for them.
         meta.set_manual_reads(index > 0);
@@ -67,33 +81,100 @@ impl Node {
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
         let (sender, fetched) = mpsc::unbounded_channel();
+        let (registered, restore_grace) = (config.registered, config.restore_grace);
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
+        // The second node keeps its stale replicas, so that a resync may reuse them.
+        let grace = if index == 1 { restore_grace } else { Duration::ZERO };
+        let partially_deleted = worker.stale_replicas.pgs().collect();
+        let (stale_replicas, rows_deleted) =
+            StaleReplicaGc::new(worker.env.own.device, registered, grace, restore_grace, partially_deleted);
+        worker.stale_replicas = stale_replicas;
         (worker.configs, worker.read_completions) = (configs, sender);
         worker.env.simulated_time = Some(now);
-        worker.requests.skips_recall = bug == Some(Bug::NoRecall);
+        worker.requests.skips_recall = scenario.bug == Some(Bug::NoRecall);
         worker.connections.tap = Some(Vec::new());
         worker.links.simulate((0..NODES).map(|to| (DeviceId(to as u32 + 1), ConnectionId(to as u64))).collect());
-        let (messages, orders, frames) = Default::default();
-        Self { worker, device, meta, fetched, configs_persisted, reports, messages, orders, orders_from: 0, frames }
+        let has_slow_disk = scenario.has_absences;
+        device.set_manual(has_slow_disk);
+        meta.set_manual(has_slow_disk);
+        let (trees, messages, orders, frames) = Default::default();
+        Self {
+            worker,
+            device,
+            meta,
+            has_slow_disk,
+            fetched,
+            configs_persisted,
+            rows_deleted,
+            reports,
+            trees,
+            messages,
+            orders,
+            orders_from: 0,
+            frames,
+        }
     }
 
-    fn take_completions(&mut self) {
+    /// Reads blocks from this node's store, without completing any other IO.
+    pub(super) fn read(&mut self, view: &View, stack: ChunkId, range: BlockRange) -> Result<Bytes, String> {
+        self.device.set_manual(false);
+        let read =
+            self.worker.store.read_through(view, stack, range).now_or_never().expect("a read waits for no write");
+        self.device.set_manual(self.has_slow_disk);
+        let device = self.worker.env.own.device;
+        read.map(|read| read.data).map_err(|error| format!("device {device} cannot read its replica: {error}"))
+    }
+
+    /// Does the work that the worker schedules by the real clock. Compacts as if the device were full.
+    pub(super) fn keep_house(&mut self) {
+        let Worker { env, store, pgs, configs, stale_replicas, resync, merger, split, .. } = &mut self.worker;
+        store.housekeeping();
+        stale_replicas.scan(env, store.narrow(), pgs, configs, resync, MonotonicTime::now());
+        let mut full = ResyncThrottle::default();
+        full.set_policy(RebuildPolicy { spare_percent: 100, ..RebuildPolicy::default() });
+        merger.compact(store.narrow(), &full, split);
+        store.set_spare_units(resync.device_spare_units(store));
+    }
+
+    fn take_completions(&mut self, random: &mut impl Rng) {
+        while self.has_slow_disk && random.random_ratio(3, 4) && (self.device.step(random) | self.meta.step()) {}
         while self.meta.step_read() {}
         while let Ok(fetched) = self.fetched.try_recv() {
             self.worker.disk_reader().on_completion(fetched);
+        }
+        while let Ok(deleted) = self.rows_deleted.try_recv() {
+            self.worker.stale_replicas.on_row_deleted(self.worker.store.narrow(), &mut self.worker.pgs, deleted);
         }
         if let Poll::Ready(durable) = self.worker.store.poll_durable(&mut Context::from_waker(Waker::noop())) {
             self.worker.on_durable(durable);
         }
     }
+
+    /// A split waits for the disk.
+    fn advance_split(&mut self, random: &mut impl Rng) {
+        let mut split = pin!(tokio::task::unconstrained(self.worker.advance_split()));
+        while split.as_mut().now_or_never().is_none() {
+            while self.device.step(random) | self.meta.step() | self.meta.step_read() {}
+        }
+    }
 }
 
 impl Nodes {
-    pub(super) fn new(bug: Option<Bug>) -> Self {
-        let open = |index| Node::open(index, testing::disk_with(index as u8 + 1, 128), Time(0), bug);
-        let mut nodes = Self { all: (0..NODES).map(open).collect(), now: Time(0) };
+    pub(super) fn new(scenario: Scenario) -> Self {
+        let open = |index: usize| {
+            let geometry = Geometry { units: 256, ..Geometry::for_size(1 << 30, 0).unwrap() };
+            let self_contained = scenario.has_absences && index > 0;
+            let geometry = if self_contained { geometry.with_metadata().unwrap() } else { geometry };
+            Node::open(index, testing::format(index as u8 + 1, geometry, self_contained), Time(0), scenario)
+        };
+        let mut nodes = Self { all: (0..NODES).map(open).collect(), absent: None, scenario, now: Time(0) };
+        (0..NODES).for_each(|node| nodes.set_link(node, (node + 1) % NODES, true));
         nodes.advance_time(Duration::from_secs(4));
         nodes
+    }
+
+    pub(super) fn is_present(&self, index: usize) -> bool {
+        self.absent != Some(index)
     }
 
     pub(super) fn advance_time(&mut self, time: Duration) {
@@ -110,7 +191,8 @@ impl Nodes {
         let revision =
             |node: &Node| (node.worker.env.own.device.0, node.worker.env.counters.layers.borrow().trees_revision);
         let reported: HashMap<u32, u64> = self.all.iter().map(revision).collect();
-        for other in (0..NODES).filter(|other| *other != index) {
+        let (absent, is_present) = (self.absent, self.is_present(index));
+        for other in (0..NODES).filter(|other| is_present && *other != index && Some(*other) != absent) {
             let [here, there] = self.all.get_disjoint_mut([index, other]).unwrap().map(|node| &mut node.worker);
             let request = here.pgs.leases_mut().request(self.now, there.env.own);
             let epochs = there.pgs.iter().filter_map(|(pg, replica)| Some((*pg, replica.core.epoch()?)));
@@ -121,7 +203,9 @@ impl Nodes {
         }
         let worker = &mut self.all[index].worker;
         worker.env.log_time.observe(1, LogTime(1), MonotonicTime::now());
-        worker.merger.set_reported_revisions(Arc::new(reported));
+        if is_present {
+            worker.merger.set_reported_revisions(Arc::new(reported));
+        }
         for tree in worker.store.vtrees().into_iter().filter(|tree| worker.env.map.is_tree_deleted(*tree)) {
             worker.deleted_volumes.schedule_purge(tree);
         }
@@ -131,21 +215,14 @@ impl Nodes {
 
 impl World {
     /// Delivers a random subset of the events that are waiting for a node.
-    pub(super) async fn run_node(&mut self, index: usize) {
+    pub(super) async fn run_node(&mut self, index: usize) -> CheckResult {
         if self.random.random_ratio(1, 8) {
             self.nodes.tick(index);
         }
-        let peers: Vec<Member> =
-            (0..NODES).filter(|other| *other != index).map(|other| self.nodes.member(other)).collect();
+        let is_present = self.nodes.is_present(index);
         let (node, random) = (&mut self.nodes.all[index], &mut self.random);
-        let lacks_pgs = node.worker.pgs.ids().len() < self.leader.pgs.len();
-        let pg_ids = lacks_pgs.then(|| self.leader.map.pgs.keys()).into_iter().flatten();
-        for pg in pg_ids.filter(|pg| !node.worker.pgs.contains(pg)).collect::<Vec<_>>() {
-            node.worker.pgs.get_or_create(node.worker.links.connected(), *pg);
-            node.worker.pgs.extend(peers.iter().map(|peer| (*pg, Event::PeerConnected(*peer))));
-        }
         node.worker.settle();
-        if node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
+        if is_present && node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
             node.worker.on_map(Arc::clone(&self.leader.map));
             node.worker.settle();
         }
@@ -154,8 +231,10 @@ impl World {
         {
             node.worker.on_configs_persisted(persisted);
         }
-        for order in
-            node.orders.extract_if(.., |_| self.step >= node.orders_from && random.random()).collect::<Vec<_>>()
+        for order in node
+            .orders
+            .extract_if(.., |_| is_present && self.step >= node.orders_from && random.random())
+            .collect::<Vec<_>>()
         {
             node.worker.on_barrier_order(&order, self.leader.inbox.0.clone());
             if self.bug == Some(Bug::NoGate) {
@@ -164,89 +243,48 @@ impl World {
             }
             node.orders.extend(Some(order).filter(|_| random.random_ratio(1, 4)));
         }
-        for frame in node.frames.extract_if(.., |_| random.random()).collect::<Vec<_>>() {
-            deliver(&mut node.worker, &frame, self.bug);
+        for frame in node.frames.extract_if(.., |_| is_present && random.random()).collect::<Vec<_>>() {
+            deliver_frame(&mut node.worker, &frame, self.bug);
             node.frames.extend(Some(frame).filter(|_| random.random_ratio(1, 4)));
         }
         // The links between replicas stall from time to time, while the MDM leader's stay up.
-        let stalls = self.step < super::STEPS && (self.step / 60) % 9 == index as u64;
-        while !stalls
-            && random.random_ratio(9, 10)
-            && let Some(message) = node.messages.pop_front()
-        {
-            node.worker.pgs.push(message.pg, Event::Message(message));
-            node.worker.run_cores();
-        }
-        while random.random_ratio(2, 3) {
-            node.take_completions();
+        let stalls = self.has_faults && (self.step / 60) % 9 == index as u64;
+        while !stalls && self.random.random_ratio(9, 10) && self.deliver_message(index) {}
+        let node = &mut self.nodes.all[index];
+        while self.random.random_ratio(2, 3) {
+            node.take_completions(&mut self.random);
         }
         node.worker.settle();
-        node.worker.advance_split().await;
+        node.advance_split(&mut self.random);
         tokio::task::yield_now().await;
-        // In this model, any configuration proposal by a primary makes the other replica primary.
         while let Ok(report) = self.nodes.all[index].reports.try_recv() {
-            let Report::Propose { proposal, .. } = report else { continue };
-            if self.leader.map.pgs[&proposal.pg].epoch == proposal.expected_epoch {
-                self.move_primary(proposal.pg.index.0 as usize);
-            }
-        }
-    }
-
-    /// Routes the workers' outgoing messages. Clients receive their replies at once.
-    pub(super) fn route_frames(&mut self) -> CheckResult {
-        for from in 0..NODES {
-            let worker = &mut self.nodes.all[from].worker;
-            let messages = std::mem::take(worker.links.tap.as_mut().unwrap());
-            let frames = std::mem::take(worker.connections.tap.as_mut().unwrap());
-            for message in messages {
-                if let Some(to) = self.nodes.all.iter_mut().find(|node| node.worker.env.own == message.to) {
-                    to.messages.push_back(message);
-                }
-            }
-            for frame in frames {
-                if frame.connection == CLIENT {
-                    self.on_reply(&frame)?;
-                } else {
-                    let to = &mut self.nodes.all[frame.connection.0 as usize];
-                    to.frames.push(SentFrame { connection: ConnectionId(from as u64), ..frame });
-                }
+            if let Report::Propose { proposal, .. } = report {
+                self.on_proposal(&proposal)?;
             }
         }
         Ok(())
     }
 
-    /// Cuts a random node's power and restarts it from what its disk retained.
-    pub(super) fn cut_power(&mut self) {
-        let index = self.random.random_range(0..NODES);
+    /// Cuts a node's power and restarts it from what its disk retained.
+    pub(super) fn cut_power(&mut self, index: usize) {
+        self.nodes.set_links(index, false);
         let mut old = self.nodes.all.remove(index);
-        let disk = (old.device.crash(&mut self.random), old.meta.crash(0));
-        let mut new = Node::open(index, disk, self.nodes.now, self.bug);
+        let batches = self.random.random_range(0..=old.meta.queued());
+        let disk = (old.device.crash(&mut self.random), old.meta.crash(batches));
+        let mut new = Node::open(index, disk, self.nodes.now, self.nodes.scenario);
         // Skip the previous incarnation's request ids, so that late replies match no request.
         let last = old.worker.requests.next_id();
         while new.worker.requests.next_id() < last {}
-        for other in &mut self.nodes.all {
-            other.messages.retain(|message| message.from != old.worker.env.own);
-            other.worker.pgs.broadcast(|| Event::PeerDisconnected(old.worker.env.own));
-            other.worker.pgs.broadcast(|| Event::PeerConnected(new.worker.env.own));
-            other.worker.run_cores();
-        }
         self.nodes.all.insert(index, new);
+        self.nodes.set_links(index, true);
+        self.after_disconnect(index);
+        self.demote(index, !self.leader.writeback);
+    }
+
+    /// Lets a node's leases expire, and the clients resend the requests that it had.
+    pub(super) fn after_disconnect(&mut self, index: usize) {
         self.nodes.advance_time(Duration::from_secs(6));
         self.clients.connection_lost(index);
-        self.after_restart(index);
+        self.extents.connection_lost(index);
     }
-}
-
-/// Delivers a frame of a move of a volume between pools to a simulated node.
-fn deliver(worker: &mut Worker, frame: &SentFrame, bug: Option<Bug>) {
-    if frame.kind == FrameKind::Copy {
-        let mut copy = CopyRequest::from_bytes(&frame.body).unwrap();
-        copy.executed = copy.executed.filter(|_| bug != Some(Bug::OperationsNotMoved));
-        let (_, requests, mut cx) = worker.client_io();
-        on_copy(requests, &mut cx, frame.connection, frame.request_id, &copy, &frame.payload);
-    } else {
-        let outcome = if frame.kind == FrameKind::WriteReply { Ok(()) } else { Err("refused".to_owned()) };
-        worker.moves.on_copied(&worker.env, RequestId(frame.request_id), outcome);
-    }
-    worker.run_cores();
 }
