@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-mutants test-outage test-racks test-release test-restarts
+.PHONY: test-links test-mutants test-outage test-racks test-release test-witnesses
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -189,8 +189,9 @@ test-disaster: $(BUILD_UNLESS_GIVEN) ## PostgreSQL loses its cluster, and return
 	@scripts/labs/test-disaster.py $(ARGS)
 
 # Also takes PFLEX=BINARY.
-test-restarts: setup $(BUILD_UNLESS_GIVEN) ## ext4 goes through a restart of each server, or an upgrade from PREVIOUS=BINARY (root)
-	@PREVIOUS="$(PREVIOUS)" scripts/labs/test-restarts.py $(ARGS)
+test-witnesses: $(BUILD_UNLESS_GIVEN) ## file systems and databases check each replica after faults, and an upgrade from PREVIOUS=BINARY (root)
+	@scripts/build/setup.sh postgres
+	@PREVIOUS="$(PREVIOUS)" scripts/labs/test-witnesses.py $(ARGS)
 
 # Also takes PFLEX=BINARY.
 test-erasure: $(BUILD_UNLESS_GIVEN) ## PostgreSQL on a 4+2 pool loses two servers for good, and after healing two more (root)

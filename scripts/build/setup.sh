@@ -14,7 +14,7 @@
 #   peers             the systems that `make bench-mdm` compares against
 #   floor             liburing, for `make bench FLOOR=1`
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
-#   postgres          the database of `make acceptance ARGS=postgres` and `make test-attach`
+#   postgres          the database of `make acceptance ARGS=postgres`, `make test-attach` and `make test-witnesses`
 #   libvirt           the XML validator of `make test-libvirt`
 #   proxmox           the libraries of Proxmox's modules, for `make test-proxmox`
 #   migration         QEMU, Linux 6.12 and libvirt for `make test-migration`; the last two are not installed

@@ -8,11 +8,12 @@ import subprocess
 import threading
 import time
 from pathlib import Path
+from typing import Protocol
 
 from disaster.ledger import Ledger, WrongData, require_data
+from lab.devices import Device
 from lab.postgres import SUMS
 from lab.process import Background, Daemon, attempt, children, require, run, wait_for
-from lab.sites import Site
 
 COMMIT_INTERVAL = 0.02
 # Few buffers and frequent checkpoints make the data volume change as often as the WAL.
@@ -21,8 +22,16 @@ SETTINGS = ("listen_addresses=", "shared_buffers=4MB", "checkpoint_timeout=30s",
 PRIVATE_MEMORY = ("shared_memory_type=mmap", "dynamic_shared_memory_type=sysv")
 
 
+class Volumes(Protocol):
+    """A site, or copies of its volumes."""
+
+    def attach(self, volume: str) -> Device: ...
+    def mount(self, device: Device, directory: Path) -> None: ...
+    def detach(self, volume: str) -> None: ...
+
+
 class Database:
-    def __init__(self, name: str, site: Site, volumes: tuple[str, str], mount_root: Path, logs: Path) -> None:
+    def __init__(self, name: str, site: Volumes, volumes: tuple[str, str], mount_root: Path, logs: Path) -> None:
         versions = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name))
         require(versions, "PostgreSQL is not installed: run `scripts/build/setup.sh postgres`")
         self._programs = versions[-1]
@@ -42,7 +51,7 @@ class Database:
 
     def create(self, ballast_bytes: int) -> None:
         """Formats the volumes. The ballast is a file that cannot be compressed, and never changes."""
-        self._mount(formatted=False)
+        self.mount(formatted=False)
         wal = self._root / "wal" / "postgres"
         for directory in (self._data, wal):
             directory.mkdir()
@@ -53,20 +62,31 @@ class Database:
         (self._data / "pg_wal").symlink_to("../../wal/postgres")
         self.ballast.write_bytes(os.urandom(ballast_bytes))
         run("sync", "--file-system", *self._mounts.values())
-        self._start()
+        self.start()
         run(*self._command("pgbench", "--initialize", "--quiet", *self._connection))
         self.sql("create table ledger (number int primary key)")
 
     def recover(self) -> int:
         """Mounts the volumes, starts the server and checks all data. Returns the number of the newest commit."""
-        self._mount(formatted=True)
+        self.mount()
         # The file may name a process that is running: the server of the original volumes.
         (self._data / "postmaster.pid").unlink(missing_ok=True)
-        self._start()
+        self.start()
         self.require_equal_sums()
+        self.require_intact_relations()
+        return self.newest_commit()
+
+    def require_intact_relations(self) -> None:
         amcheck = self._command("pg_amcheck", "--install-missing", "--heapallindexed", *self._connection)
         status, *output = attempt(*amcheck)
         require_data(status == 0, f"pg_amcheck: {''.join(output)[-400:]}")
+
+    def require_intact_pages(self) -> None:
+        """The server must have been stopped in order."""
+        status, *output = attempt(*self._command("pg_checksums", "--check", "-D", self._data))
+        require_data(status == 0, f"pg_checksums: {''.join(output)[-400:]}")
+
+    def newest_commit(self) -> int:
         count, newest = map(int, self.sql("select count(*), coalesce(max(number), 0) from ledger").split("|"))
         require_data(count == newest, f"commit {newest} is present, but {newest - count} earlier ones are missing")
         return newest
@@ -76,10 +96,11 @@ class Database:
         require_data(status == 0, f"the tables cannot be read: {error.strip()}")
         require_data(len(set(sums.strip().split("|"))) == 1, f"the sums of pgbench's tables differ: {sums.strip()}")
 
-    def start_load(self, ledger: Ledger) -> None:
+    def start_load(self, ledger: Ledger, commits: int = 100) -> None:
+        self._stopping.clear()
         self._bench.start()
         self._writer = Background("the writer of the ledger", lambda: self._write(ledger))
-        self.wait_for_commits(ledger)
+        self.wait_for_commits(ledger, commits)
 
     def wait_for_commits(self, ledger: Ledger, count: int = 100) -> None:
         goal = len(ledger.acknowledged) + count
@@ -94,15 +115,17 @@ class Database:
     def sql(self, query: str) -> str:
         return run(*self._command("psql", "-qAtX", "--command", query, *self._connection))
 
-    def close(self) -> None:
-        """Stops the server, checks its checksums and both file systems, and detaches the volumes."""
+    def stop(self) -> None:
         self._stopping.set()
         if self._writer:
             self._writer.result()
         self._bench.stop()
         self._server.stop(signal.SIGINT)
-        status, *output = attempt(*self._command("pg_checksums", "--check", "-D", self._data))
-        require_data(status == 0, f"pg_checksums: {''.join(output)[-400:]}")
+
+    def close(self) -> None:
+        """Stops the server, checks its checksums and both file systems, and detaches the volumes."""
+        self.stop()
+        self.require_intact_pages()
         for volume in self._mounts:
             self._site.detach(volume)
 
@@ -117,7 +140,7 @@ class Database:
                     with contextlib.suppress(ProcessLookupError):
                         os.kill(pid, signal.SIGKILL)
 
-    def _mount(self, formatted: bool) -> None:
+    def mount(self, formatted: bool = True) -> None:
         for volume, directory in self._mounts.items():
             device = self._site.attach(volume)
             if not formatted:
@@ -125,7 +148,7 @@ class Database:
             self._site.mount(device, directory)
         shutil.chown(self._root, "postgres")
 
-    def _start(self) -> None:
+    def start(self) -> None:
         def ready() -> bool:
             if self._server.process and self._server.process.poll() is not None:
                 lines = self._server.log.read_text().splitlines()

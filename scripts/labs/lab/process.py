@@ -141,6 +141,12 @@ class Daemon:
         self.process = None
         require(how == signal.SIGKILL or process.returncode == 0, f"{self.name} ended with status {process.returncode}")
 
+    def pause(self) -> None:
+        """Returns when all threads have stopped."""
+        os.kill(self.pid, signal.SIGSTOP)
+        tasks = Path(f"/proc/{self.pid}/task")
+        wait_for(f"{self.name} to pause", lambda: all(stat_fields(task)[:1] in ([], ["T"]) for task in tasks.iterdir()))
+
     def runs_binary(self, binary: Path) -> bool:
         return os.path.samefile(f"/proc/{self.pid}/exe", binary)
 

@@ -96,6 +96,9 @@ class Site(Cluster):
             self.pflex("volume", "unmap", volume, CLIENT, "--yes")
 
     def attach(self, volume: str) -> Device:
+        """Returns the volume's device if it is attached already."""
+        if volume in self._devices:
+            return self._devices[volume]
         self._attachd.start()
         wait_for("attachd to listen", lambda: accepts_connections(self._attach_root / "run" / "service.sock"))
         path = self.pflex("volume", "attach", volume, "--client-dir", self._directory / CLIENT / "data")
@@ -103,15 +106,18 @@ class Site(Cluster):
         self._used_disks.add(device.disk.name)
         return device
 
-    def mount(self, device: Device, directory: Path) -> None:
+    def mount(self, device: Device, directory: Path, *options: str) -> None:
         directory.mkdir(parents=True, exist_ok=True)
-        run("mount", device.path, directory)
+        run("mount", *options, device.path, directory)
         self._mounts[device.volume] = directory
+
+    def unmount(self, volume: str) -> None:
+        run("umount", self._mounts[volume])
+        del self._mounts[volume]
 
     def detach(self, volume: str) -> None:
         """Unmounts the volume, and checks its file system first."""
-        run("umount", self._mounts[volume])
-        del self._mounts[volume]
+        self.unmount(volume)
         run("e2fsck", "-fn", self._devices[volume].path)
         self.pflex("volume", "detach", volume)
         del self._devices[volume]
