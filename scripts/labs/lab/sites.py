@@ -112,7 +112,8 @@ class Site(Cluster):
         self._mounts[device.volume] = directory
 
     def unmount(self, volume: str) -> None:
-        run("umount", self._mounts[volume])
+        """Retries, because a process that another thread is starting has the lab's open files for a moment."""
+        wait_for(f"{self._mounts[volume]} to be unmounted", lambda: attempt("umount", self._mounts[volume])[0] == 0)
         del self._mounts[volume]
 
     def detach(self, volume: str) -> None:
