@@ -132,10 +132,10 @@ class Xfs(FileSystem):
 
 
 class Btrfs(FileSystem):
-    """With one copy of its metadata, btrfs cannot hide damage by repairing it."""
+    """A second copy of the metadata would hide damage, and the default CRC32C would pass most stale blocks."""
 
     mebibytes = 160
-    mkfs = ("mkfs.btrfs", "-q", "--metadata", "single")
+    mkfs = ("mkfs.btrfs", "-q", "--metadata", "single", "--checksum", "sha256")
 
     def _own_check(self) -> Check:
         command = ("btrfs", "check", "--check-data-csum")
