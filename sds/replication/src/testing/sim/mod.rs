@@ -7,6 +7,7 @@
 
 mod client;
 mod coded;
+mod divergence;
 mod effects;
 mod faults;
 mod grants;
@@ -29,6 +30,8 @@ mod traffic;
 mod workload;
 mod world;
 mod zeros;
+
+use pflex_checksum::testing::ShortChecksums;
 
 use super::bugs::{Bug, PLANTED};
 use crate::limits::GRANT_IDLE;
@@ -118,6 +121,8 @@ fn run_with_grants(seed: u64) -> Result<(u64, u64), String> {
 }
 
 fn run_in(mut world: World, seed: u64) -> Result<World, String> {
+    // A coded pool decides for itself, because it needs checksums to find wrong shards.
+    let _short = world.coded.is_none().then(ShortChecksums::begin);
     let end = world.now + FAULT_PHASE;
     world.run(end, |_| false)?;
     faults::heal(&mut world);
@@ -385,6 +390,7 @@ macro_rules! injected_bug_tests {
 }
 
 injected_bug_tests! { run;
+    s42_blocks_that_are_compared_by_checksums_are_noticed: ChecksumAsDigest within 10,
     s1_skipped_reconciliation_is_noticed: SkipReconcile within 200,
     s2_an_old_incarnation_is_noticed: AcceptOldIncarnation within 200,
     s3_a_joiner_not_awaited_is_noticed: JoinerNotAwaited within 300,
@@ -453,7 +459,7 @@ injected_bug_tests! { run_with_pg_split;
 
 injected_bug_tests! { run_with_layers;
     l8_a_read_that_waits_only_for_its_own_layer_is_noticed: ReadByLayer within 300 from 60,
-    l9_replicas_that_differ_by_too_much_are_noticed: NoDivergenceLimit within 300 from 205,
+    s42_layers_that_are_compared_by_checksums_are_noticed: ChecksumAsDigest within 10,
     l11_a_replica_that_merges_by_a_tree_of_its_own_is_noticed: MergeUnknown within 300,
     l11_a_replica_that_merges_before_the_map_is_in_force_is_noticed: MergeBeforeMap within 300 from 405,
     s10_writes_that_a_resync_forgets_after_its_precopy_are_noticed: ForgetWritesDuringPrecopy within 300,

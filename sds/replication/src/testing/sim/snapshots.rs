@@ -116,6 +116,14 @@ impl World {
         }
     }
 
+    /// Gives the pool two empty volumes of one tree, with the numbers 0 and 1.
+    pub(super) fn add_two_clones(&mut self, seed: u64) {
+        let mut tree = Tree::new();
+        let [first, head] = [(); 2].map(|()| tree.add_layer(LayerId(0)).expect("a new tree has room"));
+        self.add_volume(seed, tree, first);
+        self.volumes.as_mut().expect("just added").all.insert(1, Volume { head, frozen: false, taken_at: None });
+    }
+
     /// Returns whether other devices may merge snapshot layers by a tree that this device does not know yet.
     pub(super) fn is_behind(&self, device: DeviceId) -> bool {
         self.volumes.as_ref().is_some_and(|volumes| self.nodes[&device].trees < volumes.permission.tree)

@@ -234,6 +234,17 @@ impl World {
         self.after(timeout, SimEvent::Resend(client, pending, tries));
     }
 
+    /// Gives a client's requests to their primaries at once, past the network's losses and delays.
+    pub(super) fn serve_pending(&mut self, client: usize) -> Result<(), String> {
+        let low_water = self.clients[client].low_water();
+        for (pending, body) in self.clients[client].pending.clone() {
+            let config = self.mdm.config(body.pg);
+            let primary = config.primary.expect("the PG is served");
+            self.serve(primary, SimRequest { client, pending, epoch: config.epoch, body, low_water })?;
+        }
+        Ok(())
+    }
+
     pub(super) fn client_delay(&mut self) -> u64 {
         if self.rng.percent(3) { self.rng.below(900 * MS) } else { self.rng.between(MS / 20, 2 * MS) }
     }
@@ -277,7 +288,7 @@ impl World {
                 head,
                 extent,
                 kind: WriteKind::Data(data),
-                merge: self.rng.percent(5),
+                merge: self.has_partial_writes && self.rng.percent(5),
                 creates_chunk,
                 spare: false,
                 fua: body.fua,

@@ -107,6 +107,8 @@ pub(super) struct World {
     /// Whether media errors occur in this run. Repairs lock chunks, which makes rare races rarer still, so every second
     /// run has none.
     pub(super) decays: bool,
+    /// Some writes are read-modify-writes.
+    pub(super) has_partial_writes: bool,
     /// The MDM's rebalancing state, in simulations where replicas move.
     pub(super) rebalancer: Option<Rebalancer>,
     pub(super) made: Vec<(DeviceId, PgId)>,
@@ -212,6 +214,7 @@ impl World {
             next_value: 0,
             decay: Rng::new(seed ^ 0x5eed_bad0_b10c),
             decays: seed.is_multiple_of(2),
+            has_partial_writes: true,
             rebalancer: None,
             made: Vec::new(),
             zeros: None,

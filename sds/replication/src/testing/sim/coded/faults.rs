@@ -34,7 +34,8 @@ impl World {
                 self.mdm.replace_holder(pg, holder, spare);
             }
             (60..90, Some(key), _) if self.may_destroy(device, |other| other == key) => {
-                self.spoil(device, key, [None, Some(Defect::Unreadable), Some(Defect::Wrong)][choice as usize % 3]);
+                let wrong = if self.pool().has_short_checksums { Defect::Unreadable } else { Defect::Wrong };
+                self.spoil(device, key, [None, Some(Defect::Unreadable), Some(wrong)][choice as usize % 3]);
             }
             (90..92, Some(key), _) => {
                 let is_in_stack = |other: StripeKey| shard_stack_of(other.chunk) == shard_stack_of(key.chunk);

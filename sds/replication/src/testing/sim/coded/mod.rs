@@ -14,6 +14,7 @@ mod shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use pflex_checksum::testing::ShortChecksums;
 use pflex_erasure::Scheme;
 use pflex_proto::ids::{ChunkId, DeviceId, Epoch, LayerId, PgId};
 use pflex_proto::layer_tree::Tree;
@@ -52,6 +53,8 @@ pub(super) struct CodedPool {
     checked_epochs: u64,
     /// A scenario has destroyed data on purpose.
     expects_loss: bool,
+    /// Checksums collide all the time, so no holder returns wrong data.
+    has_short_checksums: bool,
     /// The next stripe gets a wrong Q, with a digest that matches it.
     spoils_parity: bool,
     /// What the primaries have reported, for a scenario to act on.
@@ -101,6 +104,7 @@ impl World {
             changed: BTreeSet::new(),
             checked_epochs: 0,
             expects_loss: false,
+            has_short_checksums: false,
             spoils_parity: false,
             inconsistent: Vec::new(),
             salvages: Vec::new(),
@@ -132,6 +136,8 @@ impl World {
 fn run(seed: u64) -> Result<(u64, u64), String> {
     let scheme = Scheme::ALL[(seed + 4) as usize % Scheme::ALL.len()];
     let mut world = World::coded(seed, seed.is_multiple_of(4), scheme, 2);
+    world.pool_mut().has_short_checksums = seed % 5 < 2;
+    let _short = world.pool().has_short_checksums.then(ShortChecksums::begin);
     // Under all faults at once few seals succeed, so some seeds have fewer.
     world.no_faults = seed % 4 == 3;
     if seed % 8 != 7 {
