@@ -86,7 +86,7 @@ impl World {
         let block = self.random.random_range(0..3);
         self.sequence += 1;
         let tag = if self.random.random_ratio(1, 5) { 0 } else { self.sequence as u32 };
-        let mut write = write(pg_id, ChunkId { layer, ..id }, self.sequence, run(block, 1, tag));
+        let mut write = write(pg_id, ChunkId { layer, ..id }, self.sequence, tagged_run(block, 1, tag));
         write.origin.low_water = write.origin.operation;
         // A zero marker that hides nothing is dropped, so a lower layer cannot be written afterwards.
         let is_below_zeros = |blocks: &BTreeMap<_, _>| blocks.range((layer, 0)..).any(|(_, tag)| *tag == 0);
@@ -129,7 +129,7 @@ impl World {
         let visible = self.model.get(&id).into_iter().flat_map(|blocks| blocks.range(..=(head, u16::MAX)));
         visible.for_each(|((_, block), tag)| expected[usize::from(*block)] = *tag);
         let read = self.store.read_through(&self.tree.view(head), id, range(0, 3));
-        assert_eq!(tags(&ready(read).unwrap().data), expected, "chunk {id} through {head:?}");
+        assert_eq!(tagged::tags(&ready(read).unwrap().data), expected, "chunk {id} through {head:?}");
     }
 
     fn crash(&mut self) {

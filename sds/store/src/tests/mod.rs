@@ -41,6 +41,7 @@ use pflex_proto::{
     ids::*,
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
+use pflex_testing::tagged;
 
 use super::*;
 use crate::{device::MemoryDevice, testing::checkpoint};
@@ -200,6 +201,12 @@ fn run(first: u16, count: u16, tag: u32) -> Run {
 fn self_checksummed(tag: u32) -> Bytes {
     let body = tag.to_le_bytes().repeat(BLOCK_SIZE as usize / 4 - 1);
     [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat().into()
+}
+
+/// Like [`run`], with blocks as applications write them. [`tagged::tags`] reads them back.
+fn tagged_run(first: u16, count: u16, tag: u32) -> Run {
+    let blocks = range(first, count);
+    if tag == 0 { Run::zeros(blocks) } else { Run::data(blocks, tagged::data(tag, count.into()).into()) }
 }
 
 fn write(pg: PgId, chunk: ChunkId, sequence: u64, run: Run) -> OrderedWrite {

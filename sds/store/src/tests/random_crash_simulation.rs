@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeMap, panic};
 
+use pflex_checksum::testing::ShortChecksums;
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
@@ -236,7 +237,7 @@ impl World {
             Poll::Pending => true,
             Poll::Ready(result) => {
                 let result = result.expect("no read fails here");
-                assert_eq!(&tags(&result.data), expected, "a read sees all changes before it and none after");
+                assert_eq!(&tagged::tags(&result.data), expected, "a read sees all changes before it and none after");
                 assert_eq!(result.version, *version);
                 false
             }
@@ -268,7 +269,7 @@ impl World {
         }
         self.tag += 1;
         let tag = if self.random.random_ratio(1, 6) { 0 } else { self.tag };
-        (run(range.first(), range.count(), tag), tag)
+        (tagged_run(range.first(), range.count(), tag), tag)
     }
 
     fn change(&mut self) {
@@ -361,7 +362,7 @@ impl World {
             let data = read_now(&mut store, *id, BlockRange::WHOLE).unwrap_or_else(|error| panic!("{error}"));
             let found = Image {
                 state,
-                tags: tags(&data.data),
+                tags: tagged::tags(&data.data),
                 operations: operations.into_iter().map(|entry| (entry.id, entry.version)).collect(),
             };
             let durable = self.durable.get(&self.pg_of(*id)).copied().unwrap_or_default();
@@ -420,6 +421,7 @@ fn pg_index_of(chunk: ChunkId, pg_count: u32) -> u32 {
 }
 
 fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 3] {
+    let _short = ShortChecksums::begin();
     simulate_in(World::new(seed, disk_bug))
 }
 
@@ -437,7 +439,7 @@ fn simulate_in(mut world: World) -> [u64; 3] {
     assert_eq!(report.replayed_groups, 0, "a closed store has nothing to replay");
     for (id, history) in histories {
         let data = read_now(&mut store, id, BlockRange::WHOLE).unwrap();
-        assert_eq!(tags(&data.data), history.now().tags, "after a close everything is there");
+        assert_eq!(tagged::tags(&data.data), history.now().tags, "after a close everything is there");
     }
     [refused, checkpoints, splits]
 }
@@ -472,6 +474,7 @@ fn a_crash_at_any_point_loses_nothing_that_was_reported_durable() {
 
 #[test]
 fn a_crash_at_any_point_of_large_overwrites_loses_nothing() {
+    let _short = ShortChecksums::begin();
     for seed in seeds(3) {
         assert!(panic::catch_unwind(|| simulate_in(World::roomy(seed))).is_ok(), "PFLEX_SEED={seed} fails");
     }
@@ -482,6 +485,7 @@ fn a_crash_at_any_point_of_large_overwrites_loses_nothing() {
 
 #[test]
 fn a_crash_at_any_point_of_concurrent_first_writes_loses_nothing() {
+    let _short = ShortChecksums::begin();
     for seed in seeds(6) {
         assert!(panic::catch_unwind(|| simulate_in(World::filling(seed))).is_ok(), "PFLEX_SEED={seed} fails");
     }

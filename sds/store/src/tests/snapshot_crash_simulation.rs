@@ -9,6 +9,7 @@ use std::{
     panic,
 };
 
+use pflex_checksum::testing::ShortChecksums;
 use pflex_proto::layer_tree::{Tree, View};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
@@ -83,7 +84,7 @@ pub(super) struct World {
 pub(super) fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
     let mut read = store.read_through(view, stack, BlockRange::WHOLE);
     match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(result) => tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
+        Poll::Ready(result) => tagged::tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
         Poll::Pending => panic!("the device completes at once"),
     }
 }
@@ -207,7 +208,7 @@ impl World {
         let first = (self.random.random_range(0..=(256 - count) / 8) * 8).min(256 - count);
         self.tag += 1;
         let tag = if self.random.random_ratio(1, 5) { 0 } else { self.tag };
-        (run(first, count, tag), tag)
+        (tagged_run(first, count, tag), tag)
     }
 
     fn write(&mut self) {
@@ -309,7 +310,7 @@ impl World {
         self.reads.retain_mut(|(read, expected)| match std::pin::Pin::new(read).poll(context) {
             Poll::Pending => true,
             Poll::Ready(result) => {
-                assert_eq!(&tags(&result.expect("no read fails here").data), expected);
+                assert_eq!(&tagged::tags(&result.expect("no read fails here").data), expected);
                 false
             }
         });
@@ -472,6 +473,7 @@ fn state_of(store: &Store, stack: ChunkId) -> ChunkState {
 }
 
 fn simulate(seed: u64, disk_bug: Option<DurabilityBug>) -> [u64; 2] {
+    let _short = ShortChecksums::begin();
     simulate_in(World::new(seed, disk_bug))
 }
 
@@ -505,6 +507,7 @@ fn volumes_snapshots_and_clones_keep_their_content_through_merges_and_crashes() 
 
 #[test]
 fn large_overwrites_keep_their_content_through_merges_compaction_and_crashes() {
+    let _short = ShortChecksums::begin();
     for seed in seeds(6) {
         assert!(panic::catch_unwind(|| simulate_in(World::scattered(seed))).is_ok(), "PFLEX_SEED={seed} fails");
     }

@@ -15,7 +15,8 @@ use super::{
     checkpoint,
     damaged_rows::places_of_stack,
     snapshot_crash_simulation::{assert_no_leak, of_layer},
-    *,
+    tagged::tags,
+    tagged_run as run, *,
 };
 
 const POSITION: ShardPosition = ShardPosition::new(1);
@@ -28,7 +29,7 @@ const fn stripe_id(counter: u64) -> StripeId {
 }
 
 fn block_data(tag: u32) -> Vec<u8> {
-    tag.to_le_bytes().repeat(BLOCK_SIZE as usize / 4)
+    tagged::data(tag, 1)
 }
 
 /// Returns the header of a 2+1 stripe whose shards all have this digest.
