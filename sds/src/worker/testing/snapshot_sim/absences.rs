@@ -20,8 +20,8 @@ pub(super) struct Absences {
     begun: u64,
     /// The step at which the absent node returns, or else the next one may leave.
     next_change: u64,
-    /// A power loss that is due in the middle of a resync: its step, its node and its name.
-    power_loss: Option<(u64, usize, &'static str)>,
+    /// A power loss that is due in the middle of a resync: its step, its nodes and its name.
+    power_loss: Option<(u64, Vec<usize>, &'static str)>,
 }
 
 impl World {
@@ -29,10 +29,10 @@ impl World {
         let Some(absences) = &mut self.absences else { return };
         let is_due = self.step >= absences.next_change.max(FIRST_ABSENCE);
         let cold = FIRST_COLD + absences.begun.saturating_sub(1);
-        if let Some((_, node, event)) = absences.power_loss.take_if(|(at, ..)| *at <= self.step)
-            && (!self.leader.writeback || self.is_dispensable(node))
+        if let Some((_, nodes, event)) = absences.power_loss.take_if(|(at, ..)| *at <= self.step)
+            && (!self.leader.writeback || matches!(nodes[..], [node] if self.is_dispensable(node)))
         {
-            self.cut_power(node);
+            nodes.into_iter().for_each(|node| self.cut_power(node));
             self.note(event);
         }
         self.begin_extents(cold);
@@ -40,10 +40,12 @@ impl World {
         match (self.nodes.absent, self.random.random_range(0..2_000)) {
             (Some(_), _) if is_due => self.end_absence(),
             (None, _) if is_due && self.is_dispensable(node) => self.begin_absence(node),
-            (Some(absent), 0) => self.replace_replica(absent),
+            (Some(absent), 40..42) => self.replace_replica(absent),
             // Lets timeouts and the pauses between attempts end.
             (_, 1..4) => self.nodes.advance_time(Duration::from_millis(1_100)),
             (_, 4) => self.nodes.reconnect(node, (node + 1) % NODES),
+            (_, 5) if self.random.random_ratio(1, 6) => self.leader.plain = None,
+            (_, 6) if self.random.random_ratio(1, 8) => self.leader.content_checks = true,
             (_, 10..30) => self.nodes.all[node].keep_house(),
             _ => {}
         }
@@ -53,9 +55,10 @@ impl World {
     pub(super) fn on_delta(&mut self, source: usize, joiner: usize) {
         let Some(absences) = &mut self.absences else { return };
         let at = self.step + self.random.random_range(0..40);
-        match self.random.random_range(0..50) {
-            0 => absences.power_loss = Some((at, joiner, "power loss of a joiner")),
-            1 => absences.power_loss = Some((at, source, "power loss of a source")),
+        match self.random.random_range(0..80) {
+            0 => absences.power_loss = Some((at, vec![joiner], "power loss of a joiner")),
+            1 => absences.power_loss = Some((at, vec![source], "power loss of a source")),
+            2 => absences.power_loss = Some((at, vec![source, joiner], "power loss of both")),
             _ => {}
         }
     }

@@ -100,16 +100,16 @@ impl World {
             return;
         }
         let count = (range.end - range.start) / BLOCK;
-        let action = match random.random_range(0..8) {
-            0..2 => Action::Trim,
-            2..4 if count <= 8 => Action::Write((0..count).flat_map(|_| blocks::recurring(random.random())).collect()),
-            draw => {
-                if draw == 4 && count <= 8 {
-                    range.start += 512 * random.random_range(0..4);
-                    range.end -= 512 * random.random_range(0..4);
-                }
-                Action::Write(blocks::data(random.random(), (range.end - range.start) as usize).into())
+        let action = if random.random_ratio(1, 4) {
+            Action::Trim
+        } else {
+            let mut data = (0..count).map(|_| choose_data(random)).collect::<Vec<_>>().into_flattened();
+            if count <= 8 && random.random_ratio(1, 6) {
+                range.start += 512 * random.random_range(0..4);
+                range.end -= 512 * random.random_range(0..4);
+                data.truncate((range.end - range.start) as usize);
             }
+            Action::Write(data.into())
         };
         let write = Request { volume: *id, offset: range.start, length: (range.end - range.start) as u32, action };
         self.extents.last += 1;
@@ -136,6 +136,10 @@ fn choose_blocks(random: &mut impl Rng) -> Range<u64> {
         _ => ([0, 124, 248][random.random_range(0..3)] + random.random_range(0..6), random.random_range(1..=8)),
     };
     first..end.min(first + count)
+}
+
+fn choose_data(random: &mut impl Rng) -> [u8; blocks::BLOCK] {
+    if random.random() { blocks::recurring(random.random()) } else { blocks::labelled(random.random()) }
 }
 
 fn whole_blocks(write: &Request) -> Range<u64> {

@@ -63,7 +63,9 @@ struct Barrier {
 pub(super) struct Leader {
     pub(super) map: Arc<ClusterMap>,
     pub(super) writeback: bool,
-    content_checks: bool,
+    pub(super) content_checks: bool,
+    /// A volume that no command touches, so that it has no layers.
+    pub(super) plain: Option<VolumeId>,
     pub(super) pgs: Vec<Pg>,
     pub(super) volumes: BTreeMap<VolumeId, Volume>,
     pub(super) trees: BTreeMap<VtreeId, Tree>,
@@ -86,19 +88,21 @@ impl BarrierPurpose {
 }
 
 impl Leader {
-    /// Creates a simulated MDM leader with two volumes that have no snapshots.
-    pub(super) fn new(Scenario { writeback, content_checks, copies, .. }: Scenario) -> Self {
+    /// Creates a simulated MDM leader with volumes that have no snapshots.
+    pub(super) fn new(Scenario { writeback, content_checks, copies, has_absences, .. }: Scenario) -> Self {
+        let last_id = if has_absences { 3 } else { 2 };
         let volume = |id| (VolumeId(id), Volume { tree: VtreeId(id), head: LayerId(0), size: SIZE, origin: None });
         Self {
             map: Arc::default(),
             writeback,
             content_checks,
+            plain: has_absences.then_some(VolumeId(last_id)),
             pgs: (0..4).map(|index| Pg::new(index, copies)).collect(),
-            volumes: [1, 2].map(volume).into(),
+            volumes: (1..=last_id).map(volume).collect(),
             trees: BTreeMap::new(),
             inbox: mpsc::channel(1024),
             finished: Vec::new(),
-            last_id: 2,
+            last_id,
             barrier: None,
             moving: None,
         }
@@ -237,12 +241,13 @@ impl World {
             return;
         }
         let (leader, random) = (&mut self.leader, &mut self.random);
-        let (id, volume) = leader.volumes.iter().map(|(id, volume)| (*id, *volume)).choose(random).unwrap();
+        let volumes = leader.volumes.iter().filter(|(id, _)| Some(**id) != leader.plain);
+        let (id, volume) = volumes.clone().map(|(id, volume)| (*id, *volume)).choose(random).unwrap();
         let writable: Vec<VolumeId> =
-            leader.volumes.iter().filter(|(_, row)| row.origin.is_none()).map(|(id, _)| *id).collect();
+            volumes.clone().filter(|(_, row)| row.origin.is_none()).map(|(id, _)| *id).collect();
         let relative =
             writable.iter().copied().filter(|other| leader.volumes[other].tree == volume.tree).choose(random);
-        let may_add = leader.volumes.len() < MAX_VOLUMES;
+        let may_add = volumes.count() < MAX_VOLUMES;
         self.clients.begin_command();
         self.is_command_in_absence = self.nodes.absent.is_some();
         let draw = match (self.focus, volume.origin, random.random_range(0..16)) {
@@ -413,7 +418,9 @@ impl World {
         let reports = reports.filter(|report| (report.to_tree_id, report.round, report.pg_count) == present);
         let done: BTreeSet<u32> = reports.flat_map(|report| report.done_pgs).collect();
         let is_copied = done.len() == leader.pgs.len() || (self.bug == Some(Bug::RoundEndsEarly) && !done.is_empty());
-        match (is_copied, moving.last, self.random.random_range(0..2_000)) {
+        // Moves take longer with slow disks, and must not be aborted more often for that.
+        let odds = if self.absences.is_some() { 8_000 } else { 2_000 };
+        match (is_copied, moving.last, self.random.random_range(0..odds)) {
             (_, _, 0) => leader.moving = None,
             (false, true, 1..8) => moving.last = false,
             (false, ..) => return,

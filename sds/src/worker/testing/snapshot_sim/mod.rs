@@ -33,7 +33,7 @@ use self::{
     clients::Clients,
     extents::Extents,
     mdm_leader::Leader,
-    nodes::{NODES, Nodes},
+    nodes::{NODES, Node, Nodes},
 };
 use crate::{
     io_authorization::ConnectionId,
@@ -169,15 +169,16 @@ impl World {
         self.slow = None;
         self.has_faults = false;
         self.end_absence();
-        self.run_without_faults(|world| world.extents.is_idle()).await?;
-        self.run_without_faults(|world| world.leader.is_idle()).await?;
+        self.nodes.end_grace();
+        self.run_until("the extents are written", |world| world.extents.is_idle()).await?;
+        self.run_until("the command ends", |world| world.leader.is_idle()).await?;
         self.grow_all();
-        self.run_without_faults(|world| world.clients.is_idle()).await?;
-        self.run_without_faults(Self::is_in_sync).await?;
+        self.run_until("the clients are answered", |world| world.clients.is_idle()).await?;
+        self.run_until("all replicas are in sync", Self::is_in_sync).await?;
         self.read_everything();
-        self.run_without_faults(|world| world.clients.is_idle()).await?;
-        self.run_without_faults(Self::is_merged_and_counted).await?;
-        self.run_without_faults(Self::is_drained_and_confirmed).await?;
+        self.run_until("everything is read", |world| world.clients.is_idle()).await?;
+        self.run_until("all is merged and counted", Self::is_merged_and_counted).await?;
+        self.run_until("the map is confirmed", Self::is_drained_and_confirmed).await?;
         self.check_all_replicas()?;
         self.check_differences()?;
         if self.absences.is_some() && !self.leader.writeback {
@@ -248,15 +249,22 @@ impl World {
         Ok(())
     }
 
-    async fn run_without_faults(&mut self, is_done: impl Fn(&Self) -> bool) -> CheckResult {
+    async fn run_until(&mut self, what: &str, is_done: impl Fn(&Self) -> bool) -> CheckResult {
         for _ in 0..CALM_STEPS {
             if is_done(self) {
                 return Ok(());
             }
             self.nodes.advance_time(Duration::from_micros(500));
+            if self.step.is_multiple_of(200) {
+                self.nodes.all.iter_mut().for_each(Node::keep_house);
+            }
             self.advance().await?;
         }
-        Err(format!("the simulation does not settle: {:?} {:?} {:?}", self.leader, self.clients, self.extents.writes))
+        // Wrong data is the worse finding, and may be the cause.
+        self.check_all_replicas()?;
+        let (leader, clients, writes) = (&self.leader, &self.clients, &self.extents.writes);
+        let nodes = self.nodes.all.iter().map(Node::describe).collect::<Vec<_>>().join("\n");
+        Err(format!("not reached without faults: {what}\n{nodes}\n{leader:?}\n{clients:?}\n{writes:?}"))
     }
 }
 
@@ -289,14 +297,15 @@ fn run(scenario: Scenario) -> Result<Events, String> {
 
 /// Runs the seeds that the environment asks for, or the first `least`, and then more until all `wanted` events occurred.
 fn run_seeds(scenario: fn(u64) -> Scenario, least: u64, wanted: &[&str]) {
+    let passed = |result: Result<Events, String>| result.unwrap_or_else(|why| panic!("{why}"));
     let least = std::env::var("LAYERS_SEEDS").map_or(least, |value| value.parse().unwrap());
     if let Some(seed) = pflex_proto::test_seed::seed_from_env() {
-        println!("{:?}", run(scenario(seed)).unwrap());
+        println!("{:?}", passed(run(scenario(seed))));
         return;
     }
     let mut events = Events::new();
     for seed in 0..least.max(MAX_SEEDS) {
-        for (event, count) in run(scenario(seed)).unwrap() {
+        for (event, count) in passed(run(scenario(seed))) {
             *events.entry(event).or_default() += count;
         }
         if seed + 1 >= least && wanted.iter().all(|event| events.contains_key(*event)) {
@@ -323,10 +332,11 @@ fn each_resynced_replica_matches_the_model() {
         "delete in a resync",
         "power loss of a joiner",
         "power loss of a source",
+        "power loss of both",
         "replacement",
         "resync",
     ];
-    run_seeds(Scenario::with_absences, 6, &wanted);
+    run_seeds(Scenario::with_absences, 5, &wanted);
 }
 
 /// The checksums have all their bits, so the data alone must expose the bug.

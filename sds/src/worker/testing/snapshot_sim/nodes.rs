@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::{
-    ids::{ChunkId, DeviceId, LogTime, Member},
+    ids::{ChunkId, DeviceId, LogTime, Member, Revision},
     layer_tree::View,
     pb::{CutOrder, CutStep},
     rebuild_policy::RebuildPolicy,
@@ -28,9 +28,9 @@ use crate::{
     device::MemoryDevice,
     io_authorization::ConnectionId,
     replication::Time,
-    store::{BlockRange, Geometry, MemoryMeta, MetaError},
+    store::{BlockRange, ChunkFilter, Geometry, MemoryMeta, MetaError},
     worker::{
-        Report,
+        RESTORE_GRACE, Report,
         disk::reader::ReadCompletion,
         event_loop::Worker,
         gc::stale_replicas::{RowDeleted, StaleReplicaGc},
@@ -42,6 +42,8 @@ use crate::{
 };
 
 pub(super) const NODES: usize = 3;
+/// This node keeps its stale replicas while there are faults, so that a resync may reuse them.
+const KEEPS_STALE: usize = 1;
 
 pub(super) struct Node {
     pub(super) worker: Worker,
@@ -81,14 +83,8 @@ impl Node {
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
         let (sender, fetched) = mpsc::unbounded_channel();
-        let (registered, restore_grace) = (config.registered, config.restore_grace);
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
-        // The second node keeps its stale replicas, so that a resync may reuse them.
-        let grace = if index == 1 { restore_grace } else { Duration::ZERO };
-        let partially_deleted = worker.stale_replicas.pgs().collect();
-        let (stale_replicas, rows_deleted) =
-            StaleReplicaGc::new(worker.env.own.device, registered, grace, restore_grace, partially_deleted);
-        worker.stale_replicas = stale_replicas;
+        let rows_deleted = set_grace(&mut worker, if index == KEEPS_STALE { RESTORE_GRACE } else { Duration::ZERO });
         (worker.configs, worker.read_completions) = (configs, sender);
         worker.env.simulated_time = Some(now);
         worker.requests.skips_recall = scenario.bug == Some(Bug::NoRecall);
@@ -123,6 +119,22 @@ impl Node {
         self.device.set_manual(self.has_slow_disk);
         let device = self.worker.env.own.device;
         read.map(|read| read.data).map_err(|error| format!("device {device} cannot read its replica: {error}"))
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let Worker { env, store, pgs, stale_replicas, .. } = &self.worker;
+        let roles: Vec<_> = pgs.iter().map(|(pg, replica)| (pg.index.0, replica.core.status())).collect();
+        let stale: Vec<_> = stale_replicas.pgs().collect();
+        let may_merge = |pg, stack| pgs.get(&pg).is_none_or(|replica| replica.core.may_merge(stack));
+        let unmerged = store.summaries(.., ChunkFilter::All).filter(|it| {
+            env.map.trees.get(&it.id.vtree).is_some_and(|tree| {
+                store.stack(it.id).is_ok_and(|stack| stack.is_some_and(|stack| stack.is_unmerged(&tree.layers)))
+            })
+        });
+        let unmerged: Vec<_> =
+            unmerged.map(|it| (it.pg.index.0, store.chunk(it.id), may_merge(it.pg, it.id))).collect();
+        let usage = env.counters.usage.borrow();
+        format!("{}: {roles:?}, stale {stale:?}, unmerged {unmerged:?}, {:?}", env.own, *usage)
     }
 
     /// Does the work that the worker schedules by the real clock. Compacts as if the device were full.
@@ -171,6 +183,12 @@ impl Nodes {
         (0..NODES).for_each(|node| nodes.set_link(node, (node + 1) % NODES, true));
         nodes.advance_time(Duration::from_secs(4));
         nodes
+    }
+
+    /// A stale replica may have a half-copied chunk, which nothing merges. Only its deletion frees that space.
+    pub(super) fn end_grace(&mut self) {
+        let node = &mut self.all[KEEPS_STALE];
+        node.rows_deleted = set_grace(&mut node.worker, Duration::ZERO);
     }
 
     pub(super) fn is_present(&self, index: usize) -> bool {
@@ -287,4 +305,14 @@ impl World {
         self.clients.connection_lost(index);
         self.extents.connection_lost(index);
     }
+}
+
+/// Sets how long a worker keeps stale replicas. Returns the receiver that its event loop would poll.
+fn set_grace(worker: &mut Worker, grace: Duration) -> mpsc::UnboundedReceiver<RowDeleted> {
+    let stale = worker.stale_replicas.pgs();
+    let partially_deleted = stale.filter(|pg| worker.stale_replicas.is_partially_deleted(*pg)).collect();
+    let (stale_replicas, rows_deleted) =
+        StaleReplicaGc::new(worker.env.own.device, Revision(1), grace, RESTORE_GRACE, partially_deleted);
+    worker.stale_replicas = stale_replicas;
+    rows_deleted
 }
