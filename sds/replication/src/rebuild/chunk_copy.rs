@@ -1,6 +1,7 @@
 //! The primary's progress in copying one chunk stack to a joiner, a page of layers at a time (safety rule S10).
 //!
-//! **Invariant:** a layer is skipped in the locked pass only if no write to it was ordered since the pre-copy began.
+//! **Invariant:** a layer is skipped in the locked pass only if no write to it was ordered since the pre-copy began,
+//! and the joiner still has what the pre-copy brought.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -67,6 +68,10 @@ impl ChunkCopy {
 
     /// Returns the digests for which to read a delta; `None` if they are not the ones requested.
     pub(super) fn on_digests(&mut self, digests: Digests) -> Option<Digests> {
+        // A joiner that has lost the chunk's row since an earlier page drops those pages too (S13).
+        if digests.is_empty() {
+            self.left = LayerSelection::ALL;
+        }
         let theirs = digests.answering(&self.left)?;
         self.waiting_for = WaitingFor::OwnStore;
         Some(theirs)

@@ -222,10 +222,10 @@ impl<D: Clone> Joiner<D> {
 
     fn on_chunk(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
         base.observe_version(delta.version);
-        if delta.tree.is_some() {
-            self.compared.insert(chunk);
-        }
-        if delta.runs.is_empty() || (delta.version.is_none() && !delta.more) {
+        let was_reported_empty = delta.tree.is_some() && self.compared.insert(chunk);
+        // Such a stack may be damaged. Only the mark empties it, and the next part may find its row readable again.
+        let needs_mark = was_reported_empty && delta.more;
+        if (delta.runs.is_empty() && !needs_mark) || (delta.version.is_none() && !delta.more) {
             // No partial state is possible: the blocks are already equal, or the whole chunk is deleted.
             return self.end_part(base, cx, chunk, &delta);
         }

@@ -85,3 +85,24 @@ fn a_joiner_lists_damaged_chunks_as_unsynced_and_does_not_join_with_any() {
     let sent = receive(&mut harness, Body::JoinEnd { round, last, watermark, operations });
     assert!(matches!(sent[..], [Body::Gap { .. }]), "{sent:?}");
 }
+
+/// The row may be readable again in the locked pass, which compares only the layers that were written.
+#[test]
+fn a_stack_that_was_reported_as_empty_is_marked_although_the_precopy_brings_no_block() {
+    for (fills, is_marked) in [(&[][..], true), (&[1], false)] {
+        let (mut harness, round, chunk) = (Harness::secondary(), Round(5), chunk(0));
+        let config = CoreConfig { primary: Some(DeviceId(2)), ..config(2, vec![member(2)]) };
+        harness.handle(Event::Config { config, joiners: Vec::new() });
+        let receive = |harness: &mut Harness, body| {
+            let message = Message { from: member(2), to: member(1), pg: PgId::default(), epoch: Epoch(2), body };
+            harness.handle(Event::Message(message))
+        };
+        let tree = Some(std::sync::Arc::default());
+        receive(&mut harness, Body::JoinStart { round });
+        receive(&mut harness, Body::DigestsRequest { round, chunk, tree: tree.clone(), layers: LayerSelection::ALL });
+        harness.handle(Event::DigestsRead { round, chunk, digests: digests(tree.as_ref(), fills) });
+        let delta = ChunkDelta { tree, runs: Vec::new(), more: true, ..delta(0) };
+        let out = receive(&mut harness, Body::SyncChunk { round, chunk, delta });
+        assert_eq!(matches!(out[..], [Effect::MarkUnsynced { .. }]), is_marked, "{out:?}");
+    }
+}

@@ -162,7 +162,7 @@ impl Harness {
     /// Runs one resync step: the joiner sends digests and the store reads a delta. Returns the message sent.
     fn part(&mut self, round: Round, tree: &Arc<Tree>, next: Option<LayerId>) -> Body<u64> {
         let chunk = chunk(0);
-        self.receive(member(2), Body::Digests { round, chunk, digests: digests(Some(tree), &[]) });
+        self.receive(member(2), Body::Digests { round, chunk, digests: digests(Some(tree), &[1]) });
         let image = ChunkDelta { tree: Some(Arc::clone(tree)), ..delta(5) };
         let out = self.handle(Event::DeltaRead { round, chunk, delta: Some(image), next });
         sent_messages(&out).pop().expect("the part is sent")
@@ -209,6 +209,21 @@ fn a_large_chunk_stack_is_precopied_in_acknowledged_parts_before_it_is_locked() 
         matches!(sent_messages(&out)[..], [Body::Write { .. }, ..]),
         "the joiner is synced and gets new writes: {out:?}"
     );
+}
+
+/// A joiner that can no longer read the chunk's row reports no block, and then drops what it has received.
+#[test]
+fn a_joiner_that_loses_a_stack_during_its_copy_gets_all_layers_again() {
+    for next in [Some(LayerId(1)), None] {
+        let (tree, _) = volume();
+        let (mut harness, round, _) = Harness::with_layered_joiner(&tree);
+        harness.part(round, &tree, next);
+        harness.receive(member(2), Body::ChunkSynced { round, chunk: chunk(0) });
+        let digests = Digests::empty(Some(tree));
+        let out = harness.receive(member(2), Body::Digests { round, chunk: chunk(0), digests });
+        let [Effect::ReadDelta { theirs, .. }] = &out[..] else { panic!("{out:?}") };
+        assert_eq!(theirs.layers, LayerSelection::ALL, "a later page, or the locked pass");
+    }
 }
 
 #[test]
