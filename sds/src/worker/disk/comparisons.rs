@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     checksummed_payload::Payload,
-    replication::{ChunkDelta, Digests, Event, LayerSelection, RoleName, Round},
+    replication::{ChunkDelta, Digests, Event, RoleName, Round},
     store::RowError,
     worker::peers::progress::ReadNumber,
 };
@@ -123,9 +123,6 @@ impl DiskReader<'_> {
             // A joiner gets the whole of a damaged chunk, and a secondary leaves.
             (Purpose::Digests(_), Err(_)) => nothing(),
             (Purpose::Digests(_), _) if stored.is_none() => nothing(),
-            (Purpose::Digests(_), _) if request.theirs.layers == LayerSelection::only([]) => {
-                Some(Event::DigestsRead { round, chunk, digests: request.theirs })
-            }
             (_, Ok(page)) => {
                 let completions = self.completions.clone();
                 tokio::task::spawn_local(async move {

@@ -17,7 +17,7 @@ use pflex_proto::{
     },
     frame::FrameKind,
     ids::{ChunkId, LayerId, PgId, Revision, Version, VolatilityId, VolumeId},
-    sizes_and_chunk_to_pg::CHUNK_SIZE,
+    sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
 use super::{
@@ -30,7 +30,7 @@ use super::{
     token_usage::TokenUsage,
 };
 use crate::{
-    checksummed_payload::Payload,
+    checksummed_payload::{Payload, is_zero_block},
     io_authorization::{AdmissionError, IoIntent},
     replication::{self, ClientRead, ClientWrite, Event, Extent, Head, Outcome, RequestId, WriteKind},
     store::{BlockRange, views::Reservations},
@@ -412,11 +412,9 @@ fn reply_allocation(connections: &mut Connections, pending: &PendingRequest, dat
     }
 }
 
-/// Returns whether `data` is whole blocks of zeros, which need not be sent. The checksums rule out most data cheaply.
+/// Returns whether `data` is whole blocks of zeros, which need not be sent.
 pub(crate) fn is_zeros(data: &Payload) -> bool {
-    !data.checksums.is_empty()
-        && data.checksums.iter().all(|checksum| checksum.may_be_zeros())
-        && data.data.iter().all(|byte| *byte == 0)
+    !data.checksums.is_empty() && data.data.chunks(BLOCK_SIZE as usize).all(is_zero_block)
 }
 
 const fn refusal_code(refusal: replication::PgRejection) -> RefusalCode {
@@ -447,6 +445,13 @@ mod tests {
         io_authorization::ConnectionId,
         worker::{event_loop::Worker, io::trace_spans::RequestSpan, testing},
     };
+
+    #[test]
+    fn a_block_with_the_checksum_of_zeros_is_no_hole() {
+        let zeros = vec![0; BLOCK_SIZE as usize];
+        let is_hole = |last: &[u8]| is_zeros(&Payload::computed([&zeros, last].concat().into()));
+        assert!(is_hole(&zeros) && !is_hole(&pflex_testing::blocks::with_checksum_of_zeros(1)));
+    }
 
     #[test]
     fn a_refused_write_releases_its_reservation() {
