@@ -46,7 +46,7 @@ impl Digest {
 pub enum BlockState<T = Digest> {
     /// Data on the replica's own device.
     Data(T),
-    /// Data that the replica cannot read, or for which its release gives no digest.
+    /// Data that the replica cannot read or for which its release gives no digest, or a zero marker that hides nothing.
     Unknown,
     /// A zero marker, which hides the data of lower layers.
     Zeros,

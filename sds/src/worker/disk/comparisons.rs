@@ -103,7 +103,7 @@ impl DiskReader<'_> {
 
     fn read_page(&mut self, request: Comparison, by_block: bool) {
         let Comparison { pg, round, chunk, purpose, .. } = request;
-        let page = Page::read(self.store, chunk, &request.theirs, by_block);
+        let page = Page::read(self.store, &request, by_block);
         if matches!(purpose, Purpose::Digests(_)) {
             self.store.note_compared(chunk);
         }

@@ -7,10 +7,14 @@ use std::{collections::BTreeMap, sync::Arc};
 use pflex_erasure::BlockBitmap;
 use pflex_proto::{
     ids::{ChunkId, LayerId, Version},
+    layer_tree::LayerResolution,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
-use super::deltas::stripes_in_use;
+use super::{
+    comparisons::{Comparison, Purpose},
+    deltas::stripes_in_use,
+};
 use crate::{
     checksummed_payload::{Payload, is_zero_block},
     replication::{
@@ -37,17 +41,23 @@ struct Layer<R> {
     /// The blocks that have data on this device.
     local: BlockBitmap,
     zeroed: BlockBitmap,
+    /// The blocks that are stored with a zero marker, even one that hides nothing. Only for a primary's request.
+    marked: BlockBitmap,
     stripes: Vec<CodedRun>,
     /// Cover `local`, in ascending order.
     reads: Vec<(BlockRange, R)>,
 }
 
 impl Page<Read> {
-    /// Starts reading the first page of the layers that `theirs` describes. A read of several blocks fails as a whole,
-    /// so only reading `by_block` shows which are unreadable.
-    pub(super) fn read(store: &mut Reads, chunk: ChunkId, theirs: &Digests, by_block: bool) -> Result<Self, RowError> {
+    /// Starts reading the first page of the requested layers. A read of several blocks fails as a whole, so only
+    /// reading `by_block` shows which are unreadable.
+    pub(super) fn read(store: &mut Reads, request: &Comparison, by_block: bool) -> Result<Self, RowError> {
+        let &Comparison { chunk, purpose, ref theirs, .. } = request;
         let tree = theirs.tree.as_deref();
         let mut layers = stored_layers(store, chunk, theirs)?;
+        if matches!(purpose, Purpose::Digests(_)) {
+            add_markers(store, chunk, theirs, &mut layers)?;
+        }
         let mut sizes: BTreeMap<_, _> = theirs.blocks.keys().map(|at| (at.layer, 0)).collect();
         let size = |layer: &Layer<Read>| span(layer.local).map_or(0, |span| span.count().into());
         sizes.extend(layers.iter().map(|(id, layer)| (*id, size(layer))));
@@ -73,12 +83,12 @@ impl Page<Read> {
     /// Waits for the disk.
     pub(super) async fn finish(self) -> Page {
         let mut layers = BTreeMap::new();
-        for (id, Layer { local, zeroed, stripes, reads: started }) in self.layers {
+        for (id, Layer { local, zeroed, marked, stripes, reads: started }) in self.layers {
             let mut reads = Vec::with_capacity(started.len());
             for (range, read) in started {
                 reads.push((range, read.await.ok()));
             }
-            layers.insert(id, Layer { local, zeroed, stripes, reads });
+            layers.insert(id, Layer { local, zeroed, marked, stripes, reads });
         }
         Page { version: self.version, selection: self.selection, is_plain: self.is_plain, layers }
     }
@@ -104,6 +114,12 @@ impl Page {
             }
             digests.blocks.insert(at, state.digest());
             yield_sometimes(digests.blocks.len()).await;
+        }
+        // A marker that hides nothing now would hide what the delta adds below it, so the delta must replace it.
+        for (id, layer) in &self.layers {
+            for block in layer.marked.iter() {
+                digests.blocks.entry(LayerBlock { layer: *id, block: block.into() }).or_insert(BlockState::Unknown);
+            }
         }
         digests.layers = self.selection.clone();
         VerifiedChunk { version: self.version, digests, bad }
@@ -186,6 +202,11 @@ impl Page {
 }
 
 impl<R> Layer<R> {
+    const fn empty() -> Self {
+        let none = BlockBitmap::EMPTY;
+        Self { local: none, zeroed: none, marked: none, stripes: Vec::new(), reads: Vec::new() }
+    }
+
     fn read_of(&self, block: u16) -> Option<&(BlockRange, R)> {
         self.reads.get(self.reads.partition_point(|(range, _)| range.blocks().end <= block))
     }
@@ -201,9 +222,29 @@ fn stored_layers(store: &Reads, chunk: ChunkId, theirs: &Digests) -> Result<BTre
         let stripes: Vec<_> = stripes.iter().filter(|run| run.layer == sums.layer).cloned().collect();
         let local =
             stripes.iter().fold(BlockBitmap::from_words(sums.written), |local, run| local.without(run.coded.blocks));
-        (sums.layer, Layer { local, zeroed: BlockBitmap::from_words(sums.zeroed), stripes, reads: Vec::new() })
+        (sums.layer, Layer { local, zeroed: BlockBitmap::from_words(sums.zeroed), stripes, ..Layer::empty() })
     });
     Ok(layers.collect())
+}
+
+/// Adds the stored zero markers to their live layers.
+fn add_markers(
+    store: &Reads,
+    chunk: ChunkId,
+    theirs: &Digests,
+    layers: &mut BTreeMap<LayerId, Layer<Read>>,
+) -> Result<(), RowError> {
+    let Some(tree) = &theirs.tree else { return Ok(()) };
+    let Some(stack) = store.stack(chunk)? else { return Ok(()) };
+    for (stored, words) in stack.zero_markers() {
+        if let LayerResolution::Live(live) = tree.resolve(stored)
+            && theirs.layers.contains(live)
+        {
+            let marked = &mut layers.entry(live).or_insert_with(Layer::empty).marked;
+            BlockBitmap::from_words(words).iter().for_each(|block| marked.insert(block));
+        }
+    }
+    Ok(())
 }
 
 fn span(blocks: BlockBitmap) -> Option<BlockRange> {

@@ -122,6 +122,12 @@ impl ChunkStack<'_> {
         base.into_iter().chain(self.stable.layers.iter().flat_map(|layers| &layers.all).map(|layer| layer.number))
     }
 
+    /// Returns the zero markers of each stored layer, including those that hide nothing.
+    pub fn zero_markers(&self) -> impl Iterator<Item = (LayerId, [u64; BLOCK_WORDS])> {
+        let layers = self.stable.layers.iter().flat_map(|layers| &layers.all);
+        layers.filter(|layer| !layer.zeroed.is_empty()).map(|layer| (layer.number, layer.zeroed.0))
+    }
+
     /// Returns whether this chunk still has separate snapshot layers that `tree` allows to be merged.
     pub fn is_unmerged(&self, tree: &Tree) -> bool {
         !tree.retired.is_empty() && tree.next_merge(&self.layers().collect::<Vec<_>>(), self.id.index).is_some()

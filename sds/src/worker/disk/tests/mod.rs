@@ -220,6 +220,22 @@ async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
     .await;
 }
 
+/// The primary was force-promoted, and has missed all that followed its block.
+#[tokio::test]
+async fn a_zero_marker_that_hides_nothing_does_not_hide_what_a_delta_brings() {
+    local(async {
+        let (_, without, [snapshot, head]) = trees();
+        let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
+        primary.write(LayerId(0), 1, Some(7)).await;
+        joiner.write(snapshot, 1, Some(2)).await;
+        joiner.write(head, 1, None).await;
+        let delta = primary.delta_for(&mut joiner, &without).await;
+        joiner.fix(delta).await;
+        assert_eq!(joiner.first_bytes(&without, head).await, [0, 7, 0, 0]);
+    })
+    .await;
+}
+
 /// Shows why `Pg::may_merge` forbids merging layers between sending digests and receiving the delta.
 #[tokio::test]
 async fn a_stack_merged_between_its_digests_and_a_delta_loses_a_block() {
