@@ -183,6 +183,14 @@ mod tests {
         }
     }
 
+    /// Otherwise the delta would treat the joiner's later layers as empty, and leave their stale blocks.
+    #[test]
+    fn an_answer_ends_where_the_page_of_its_sender_ends() {
+        let page = LayerSelection { until: Some(LayerId(5)), ..LayerSelection::starting_at(LayerId(2)) };
+        let reply = Digests { layers: page.clone(), ..Digests::default() };
+        assert_eq!(reply.answering(&LayerSelection::starting_at(LayerId(2))).map(|it| it.layers), Some(page));
+    }
+
     #[test]
     fn a_block_of_unknown_content_matches_nothing() {
         let at = LayerBlock::in_base_layer(0);

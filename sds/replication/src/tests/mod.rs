@@ -19,6 +19,7 @@ mod large_resync;
 mod leases;
 mod min_in_sync;
 mod proposal_backoff;
+mod reconciliation;
 mod repair;
 mod resolution;
 mod snapshot_layers;

@@ -279,3 +279,29 @@ async fn yield_sometimes(hashed: usize) {
         tokio::task::yield_now().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use pflex_checksum::ChecksumKind;
+    use pflex_erasure::{BlockSize, Compression, Stripe, StripeFormat, StripeId};
+
+    use super::*;
+    use crate::store;
+
+    /// The receiver refuses any other span, so the resync would never end.
+    #[test]
+    fn a_coded_run_spans_the_blocks_that_it_brings() {
+        let format = StripeFormat {
+            scheme: "2+1".parse().unwrap(),
+            compression: Compression::None,
+            block_size: BlockSize::STANDARD,
+            checksum: ChecksumKind::Xxh3,
+        };
+        let blocks = BlockBitmap::from_iter([7, 9, 200]);
+        let Payload { data, checksums, .. } = Payload::computed(vec![1; 3 * BLOCK_SIZE as usize].into());
+        let stripe = Stripe::build(format, StripeId { epoch: 1, counter: 1 }, blocks, &data, &checksums).unwrap();
+        let coded = store::CodedBlocks { header: Arc::new(stripe.header), blocks, checksums: checksums.to_vec() };
+        let run = coded_run(&CodedRun { layer: LayerId(0), coded }, BlockBitmap::from_iter([9, 200])).unwrap();
+        assert_eq!((run.first_block, run.blocks), (9, 192));
+    }
+}

@@ -216,3 +216,40 @@ impl LayerMerger {
 fn may_merge(pgs: &PgTable, pg: PgId, stack: ChunkId) -> bool {
     pgs.get(&pg).is_none_or(|replica| replica.core.may_merge(stack))
 }
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::{ids::PoolId, layer_tree::Tree, pb};
+
+    use super::*;
+    use crate::worker::testing::{self, paged_device::PagedDevice};
+
+    /// Late reports may still replace the trees of restored MDMs, and a merge cannot be undone (L13).
+    #[test]
+    fn trees_allow_no_merge_while_the_pool_is_not_served() {
+        let mut device = PagedDevice::new(16);
+        for (revision, is_served) in [(1, false), (2, true)] {
+            let pg = pb::Pg {
+                id: Some(pb::PgId { pool_id: 1, index: 0 }),
+                epoch: revision,
+                primary_device_id: is_served.into(),
+                in_sync: vec![pb::Member { device_id: 1, sds_id: 1, incarnation: 1 }],
+                replica_device_ids: vec![1],
+                volatility: 1,
+                ..Default::default()
+            };
+            let full = pb::ClusterMap {
+                cluster_id: testing::CLUSTER.as_bytes().to_vec(),
+                revision,
+                pools: vec![pb::Pool { id: 1, copies: 1, pg_count: 1, ..Default::default() }],
+                devices: vec![pb::Device { id: 1, sds_id: 1, uuid: vec![1; 16], pool_id: 1, ..Default::default() }],
+                pgs: vec![pg],
+                trees: vec![Tree::new().to_message(VtreeId(1), PoolId(1), Revision(1))],
+                ..Default::default()
+            };
+            device.worker.heads.apply_map(Arc::new(ClusterMap::from_full(full).unwrap()));
+            device.allow_merging();
+            assert_eq!(device.worker.merger.agreed.trees.get(&VtreeId(1)).is_some(), is_served);
+        }
+    }
+}

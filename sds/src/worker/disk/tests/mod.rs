@@ -289,6 +289,9 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
         (0..16).for_each(|unit| replica.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
         let Event::Verified { verified, .. } = replica.execute(verify()).await else { panic!("expected `Verified`") };
         assert!(!verified.bad.is_empty(), "some layer has that position of a unit");
+        let search = Effect::FindUnreadable { round, chunk, tree: Some(Arc::clone(&tree)), extent: Extent::CHUNK };
+        let Event::UnreadableFound { blocks, .. } = replica.execute(search).await else { panic!("expected blocks") };
+        assert_eq!(blocks, verified.bad, "a failed read finds the same blocks as a scrub");
         for LayerBlock { layer, block } in verified.bad {
             let (of, extent) = (LiveLayer { layer, tree: Some(Arc::clone(&tree)) }, Extent::block(block));
             let found = other.execute(Effect::ReadBlocks { round, chunk, live_layer: of.clone(), extent }).await;
