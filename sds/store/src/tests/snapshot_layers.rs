@@ -90,6 +90,21 @@ fn repeated_trims_leave_no_zero_markers_over_holes() {
     assert_eq!(read_through(&mut store, &tree.view(LayerId(0)), chunk(0))[..10], [1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
 }
 
+/// A delta that is made with an older tree must still bring the trims of a newer layer.
+#[test]
+fn digests_have_the_zero_markers_of_a_layer_that_the_tree_does_not_know() {
+    let (device, meta) = formatted(4);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    let mut tree = Tree::new();
+    let head = tree.add_layer(LayerId(0)).unwrap();
+    store.apply(write(pg(0), chunk(0), 1, run(0, 1, 1))).unwrap();
+    store.apply(write(pg(0), of_layer(chunk(0), head), 2, run(0, 1, 0))).unwrap();
+    settle(&mut store);
+    let markers = |tree| store.sums(chunk(0), tree).unwrap().iter().find(|it| it.layer == head).map(|it| it.zeroed[0]);
+    let older = Tree::new();
+    assert_eq!((markers(&older), markers(&tree)), (Some(1), Some(1)));
+}
+
 /// Returns whether the slot of a trimmed block is freed while a read of it is in flight.
 fn is_free_under_a_reader() -> bool {
     let (device, meta) = formatted(4);
