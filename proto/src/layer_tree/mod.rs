@@ -23,6 +23,8 @@ use crate::{
 /// A snapshot tree's layer numbers are allocated in runs of this size. A volume takes consecutive numbers from its run,
 /// so its retired layers (those of deleted snapshots) coalesce into one [`RetiredRange`] record.
 pub const RUN_LENGTH: u32 = 4096;
+/// The runs that fit into 32-bit layer numbers. A tree with more is invalid.
+pub const MAX_RUNS: u32 = u32::MAX / RUN_LENGTH + 1;
 /// Maximum live layers of a snapshot tree in the chain from a volume's writable layer to the root: a read may have to
 /// check each of them.
 pub const MAX_CHAIN_LENGTH: usize = 127;
@@ -168,8 +170,9 @@ impl Tree {
         if self.chain(below).count() >= max_chain_length {
             return Err(TreeError::ChainTooLong);
         }
-        let next =
-            below.0.checked_add(1).map(LayerId).filter(|next| next.0 % RUN_LENGTH != 0 && run_of(*next) >= self.since);
+        // The highest number is never allocated: in a journal record it stands for "no layer".
+        let next = below.0.checked_add(1).filter(|next| *next != u32::MAX).map(LayerId);
+        let next = next.filter(|next| next.0 % RUN_LENGTH != 0 && run_of(*next) >= self.since);
         let layer = match next.filter(|next| self.resolve(*next) == LayerResolution::Newer) {
             Some(next) => next,
             None if self.retired.len() + self.boundaries.len() >= MAX_RECORDS => return Err(TreeError::TooManyRecords),
@@ -182,6 +185,14 @@ impl Tree {
         let at = self.live.partition_point(|node| node.layer < layer);
         self.live.insert(at, Node { layer, below: Some(below) });
         Ok(layer)
+    }
+
+    /// Closes all runs and skips `runs` more, or all that are left.
+    pub fn skip_runs(&mut self, runs: u32) {
+        if runs > 0 {
+            self.runs = self.runs.saturating_add(runs).min(MAX_RUNS);
+            self.since = self.runs;
+        }
     }
 
     /// Records a shrink: a volume that sees the live layer `under` sees no data of lower layers from offset `from` on.

@@ -1,7 +1,7 @@
 //! The protobuf form of a tree, for transfer and storage. Decoding validates the tree, because an inconsistent one
 //! would return data from the wrong layer.
 
-use super::{Node, RUN_LENGTH, RetiredRange, ShrinkBoundary, Tree, run_of};
+use super::{MAX_RUNS, Node, RetiredRange, ShrinkBoundary, Tree, run_of};
 use crate::{
     ids::{ByteOffset, LayerId, PoolId, Revision, VtreeId},
     pb,
@@ -85,8 +85,7 @@ impl TryFrom<&pb::Tree> for Tree {
             retired: message.gone.iter().map(range).collect(),
             boundaries: message.ends.iter().map(end).collect(),
         };
-        // A snapshot tree allocates layer numbers in runs; with more runs they would overflow `u32`.
-        if tree.runs > u32::MAX / RUN_LENGTH + 1 {
+        if tree.runs > MAX_RUNS {
             return Err(MalformedMessage::Value { field: "tree.runs", value: tree.runs.into() });
         }
         let bad = |(field, layer): (_, LayerId)| MalformedMessage::Value { field, value: layer.0.into() };
@@ -117,6 +116,14 @@ mod tests {
         let message = tree.to_message(VtreeId(7), PoolId(2), Revision(9));
         assert_eq!((message.id, message.pool_id, message.changed), (7, 2, 9));
         assert_eq!(Tree::try_from(&message).expect("the tree is valid"), tree);
+    }
+
+    #[test]
+    fn a_tree_stays_valid_if_a_restore_skips_more_runs_than_are_left() {
+        let mut tree = Tree { runs: MAX_RUNS - 1, ..tree() };
+        tree.skip_runs(1_000);
+        assert_eq!(tree.add_layer(LayerId(0)), Err(crate::layer_tree::TreeError::NumbersExhausted));
+        assert_eq!(Tree::try_from(&tree.to_message(VtreeId(7), PoolId(2), Revision(9))).ok(), Some(tree));
     }
 
     #[test]

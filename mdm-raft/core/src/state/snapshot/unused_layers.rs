@@ -88,7 +88,7 @@ impl feature::Snapshots {
         let mut layers = Tree::new();
         // Only a restore advances the barrier id counter this far, so the quotient is the number of restores.
         let restores = u32::try_from(self.counters().barrier.0 / State::RESTORE_SKIP).unwrap_or(u32::MAX);
-        skip_runs(&mut layers, RUNS_SKIPPED.saturating_mul(restores));
+        layers.skip_runs(RUNS_SKIPPED.saturating_mul(restores));
         VolumeTree { id: volume.vtree, pool: volume.pool, changed: Revision(0), layers, moving: None }
     }
 
@@ -142,12 +142,5 @@ pub(crate) fn add_top_layer(tree: &mut Tree, head: LayerId) -> Option<LayerId> {
 
 /// Advances a volume tree's layer numbers beyond any that the lost MDMs could have allocated.
 pub(crate) fn skip_after_restore(tree: &mut Tree) {
-    skip_runs(tree, RUNS_SKIPPED);
-}
-
-fn skip_runs(tree: &mut Tree, runs: u32) {
-    if runs > 0 {
-        tree.runs = tree.runs.saturating_add(runs);
-        tree.since = tree.runs;
-    }
+    tree.skip_runs(RUNS_SKIPPED);
 }
