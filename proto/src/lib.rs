@@ -23,6 +23,8 @@ pub mod internal_volume;
 pub mod layer_tree;
 mod link_state;
 pub mod mdm_history_position;
+#[cfg(any(test, feature = "testing"))]
+pub mod near_wrap;
 pub mod network;
 mod nodes;
 pub mod nvme;

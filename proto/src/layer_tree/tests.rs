@@ -66,7 +66,8 @@ impl World {
         let volume = Volume { head: LayerId(0), frozen: false, blocks: BTreeMap::new() };
         let random = ChaCha8Rng::seed_from_u64(seed);
         let replicas = Default::default();
-        Self { random, trees: vec![Tree::new()], volumes: vec![volume], replicas, stamp: 0, planted }
+        let tree = if seed.is_multiple_of(2) { Tree::new() } else { crate::near_wrap::tree() };
+        Self { random, trees: vec![tree], volumes: vec![volume], replicas, stamp: 0, planted }
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Tree, &mut Vec<Volume>)) {
@@ -256,7 +257,7 @@ fn limits_refuse_and_change_nothing() {
     let before = tree.clone();
     assert_eq!(tree.add_layer(head), Err(TreeError::ChainTooLong));
     assert_eq!(tree.add_layer(LayerId(9999)), Err(TreeError::NotLive { layer: LayerId(9999) }));
-    tree.runs = u32::MAX / RUN_LENGTH + 1;
+    tree.runs = MAX_RUNS;
     assert_eq!(tree.add_layer(LayerId(0)), Err(TreeError::NumbersExhausted));
     tree.runs = 1;
     assert_eq!(tree, before);

@@ -110,7 +110,9 @@ impl Store {
 
     /// Returns the position of a slot on the device.
     pub(super) fn offset_of(&self, slot: BlockSlot) -> u64 {
-        self.superblock.geometry.unit_offset(slot.unit.0) + u64::from(slot.at) * u64::from(BLOCK_SIZE)
+        let unit = slot.unit.0;
+        planted!(NarrowBlock => let unit = unit.wrapping_mul(256) / 256);
+        self.superblock.geometry.unit_offset(unit) + u64::from(slot.at) * u64::from(BLOCK_SIZE)
     }
 
     /// Returns where a large write to layer 0 can go in a unit that the chunk has or gets for itself. `None` means that

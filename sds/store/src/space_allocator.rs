@@ -100,6 +100,11 @@ impl UnitAllocator {
                 return Err(unit);
             }
         }
+        #[cfg(any(test, feature = "testing"))]
+        if let Some(all) = crate::testing::aged::units(total, thin) {
+            let free = all.iter().rev().copied().filter(|unit| !taken.contains(*unit)).collect();
+            return Ok(Self { total: all.len() as u32, free, batch: BATCH, ..Self::default() });
+        }
         let mut units: Vec<_> = (0..total).rev().map(UnitId).filter(|unit| !taken.contains(*unit)).collect();
         units.shrink_to_fit();
         let (free, unbacked) = if thin { (Vec::new(), units) } else { (units, Vec::new()) };

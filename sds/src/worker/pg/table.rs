@@ -90,6 +90,8 @@ impl PgTable {
         let Self { replicas, recovered, leases, own, events, trees, .. } = self;
         replicas.entry(pg).or_insert_with(|| {
             let recovered = recovered.remove(&pg).map(recovered_state).unwrap_or_default();
+            #[cfg(test)]
+            let recovered = aged(recovered, *own);
             if !trees.is_empty() {
                 events.push_back((pg, Event::Trees(Arc::clone(trees))));
             }
@@ -288,4 +290,12 @@ fn recovered_state(report: store::PgReport) -> Recovered {
         watermark_volatility: report.volatility,
         operations,
     }
+}
+
+/// Lets the PGs of an aged device (see the store's `testing::aged`) continue from a sequence just below 2^32.
+#[cfg(test)]
+fn aged(recovered: Recovered, own: Member) -> Recovered {
+    use pflex_proto::near_wrap::{FAST_COUNTER, SLOW_COUNTER};
+    let first = pflex_proto::ids::Sequence(if own.incarnation.0 > SLOW_COUNTER { FAST_COUNTER } else { 0 });
+    Recovered { highest: recovered.highest.max(first), ..recovered }
 }

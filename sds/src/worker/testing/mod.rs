@@ -42,16 +42,25 @@ pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 
 /// Returns an in-memory test disk of `units` allocation units, formatted for SDS `n`.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-    format(n, Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() }, false)
+    let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
+    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    Store::format(device.as_ref(), geometry, meta.as_ref(), &format_config(n, false)).unwrap();
+    (device, meta)
 }
 
-/// Returns an in-memory test disk, formatted for SDS `n`.
+/// Like [`disk_of`], for a simulator.
+fn aged_disk(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
+    format(n, Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() }, false)
+}
+
+/// Returns a simulator's disk for SDS `n`. Its units lie terabytes apart, and its counters are about to pass 2^32.
 fn format(n: u8, geometry: Geometry, self_contained: bool) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    crate::store::testing::aged::format(geometry, &format_config(n, self_contained))
+}
+
+fn format_config(n: u8, self_contained: bool) -> FormatConfig {
     let uuid = DeviceUuid::from_bytes([n + 1; 16]);
-    let format = FormatConfig { cluster: CLUSTER, sds: SdsId(n.into()), uuid, journal_bytes: Some(0), self_contained };
-    Store::format(device.as_ref(), geometry, meta.as_ref(), &format).unwrap();
-    (device, meta)
+    FormatConfig { cluster: CLUSTER, sds: SdsId(n.into()), uuid, journal_bytes: Some(0), self_contained }
 }
 
 /// Formats device 1 of SDS 1 and starts its data thread.

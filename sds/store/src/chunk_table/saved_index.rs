@@ -221,6 +221,14 @@ impl SavedIndex {
         commit_blocking(meta, device, batch)
     }
 
+    /// Returns a header row with which all numbers of an empty index continue from `first`.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn header_from(&self, first: u64) -> (MetaTable, Vec<u8>, Option<Vec<u8>>) {
+        let header =
+            Header { snapshot: first, first_delta: first, next_delta: first, last_record: first, ..self.header };
+        (MetaTable::Index, Key::Header.with(&[]), Some(header.encode()))
+    }
+
     /// Returns a number that no journal record included in a chunk row exceeds.
     pub(crate) const fn last_record(&self) -> u64 {
         self.header.last_record

@@ -215,6 +215,8 @@ impl ChunkSummary {
             ChunkState::Unsynced => (1, Version::ZERO),
             ChunkState::At(version) => (2, version),
         };
+        let sequence = version.sequence.0;
+        planted!(NarrowSequence => let sequence = u64::from(sequence as u32));
         [
             self.id.vtree.0,
             self.id.layer.0.into(),
@@ -223,7 +225,7 @@ impl ChunkSummary {
             self.pg.index.0.into(),
             state,
             version.epoch.0,
-            version.sequence.0,
+            sequence,
             self.unit.map_or(0, |unit| u64::from(unit.0) + 1),
             u64::from(self.base_blocks) | u64::from(self.extents) << EXTENTS_SHIFT,
             self.upper_blocks.into(),

@@ -223,6 +223,7 @@ impl Store {
                 }
                 total += write.data.len();
                 let unit = self.superblock.geometry.unit_offset(write.unit.0);
+                planted!(NarrowSector => let unit = u64::from((unit / 512) as u32) * 512);
                 writes.push((unit + u64::from(write.first) * u64::from(BLOCK_SIZE), write.data));
             }
             if !writes.is_empty() {

@@ -197,6 +197,7 @@ impl UpperChanges {
         }
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
             let (from, into, end): (LayerId, u32, u16) = (reader.get()?, reader.get()?, reader.get()?);
+            planted!(NarrowLayer => let into = into.cast_signed().max(-1).cast_unsigned());
             above.merges.push(Merge { from, into: (into != NO_LAYER).then_some(LayerId(into)), end });
         }
         Ok((above, has_data))
@@ -206,6 +207,7 @@ impl UpperChanges {
 /// Content tag of an encoded run of blocks in [`UpperChanges`]: the run has data. Tag 1 means zero markers, and tag 0
 /// unmaps the blocks.
 const DATA: u8 = 2;
+/// No tree allocates this number.
 const NO_LAYER: u32 = u32::MAX;
 /// Decoding limit for each list in `UpperChanges`; more entries than fit into a journal group.
 const MAX_LAYER_RUNS: usize = 1 << 20;

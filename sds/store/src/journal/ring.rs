@@ -218,6 +218,7 @@ impl Header {
         let batches = reader.get()?;
         let payload_hash = reader.get()?;
         let at = Position { lsn, sequence };
+        planted!(NarrowGroup => let at = Position { sequence: (at.sequence as u32).into(), ..at });
         Ok((
             crc,
             Self {

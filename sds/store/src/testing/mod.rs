@@ -1,5 +1,6 @@
 //! Test doubles and checkers for the store.
 
+pub mod aged;
 mod chunk_table_check;
 pub(crate) mod memory_meta_store;
 #[cfg(test)]

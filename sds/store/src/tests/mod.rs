@@ -12,6 +12,7 @@ mod grants;
 mod growth;
 mod io_pattern;
 mod journal_content;
+mod large_numbers;
 mod large_overwrites;
 mod paging;
 mod paging_workload;
@@ -84,6 +85,11 @@ pub(super) enum Bug {
     ForgetCodedBase,
     GrowBeforeSync,
     UnpinnedSmallRead,
+    NarrowSector,
+    NarrowBlock,
+    NarrowSequence,
+    NarrowGroup,
+    NarrowLayer,
 }
 
 /// Paths of large writes, which the simulations must be shown to reach.
@@ -151,8 +157,10 @@ impl Layout {
         seed % (u64::MAX / 3) * 3 + 1
     }
 
+    /// Formats an [aged](crate::testing::aged) device.
     fn format(self, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-        if self == Self::Device { formatted_self_contained(units) } else { formatted(units) }
+        let metadata_units = if self == Self::Device { meta::location::initial_units(units) } else { 0 };
+        crate::testing::aged::format(Geometry { metadata_units, ..geometry(units) }, &FORMAT)
     }
 }
 

@@ -8,6 +8,7 @@
 use std::{collections::BTreeMap, panic};
 
 use pflex_checksum::testing::ShortChecksums;
+use pflex_proto::near_wrap::FAST_COUNTER;
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_chacha::ChaCha8Rng;
 
@@ -111,7 +112,7 @@ impl World {
             paging: PagingWorkload::new(seed),
             histories,
             durable: BTreeMap::new(),
-            sequence: 0,
+            sequence: FAST_COUNTER,
             low_water: OperationId(0),
             tag: 0,
             reads: Vec::new(),
@@ -298,8 +299,10 @@ impl World {
             }
             (_, 2..4) => {
                 // Reconciliation makes the chunk equal to the primary's, so it may also lower the chunk's version.
-                let fixed =
-                    Version { epoch: Epoch(1), sequence: Sequence(self.random.random_range(1..=self.sequence)) };
+                let fixed = Version {
+                    epoch: Epoch(1),
+                    sequence: Sequence(self.random.random_range(FAST_COUNTER..=self.sequence)),
+                };
                 let kept = image.operations.iter().copied().filter(|_| self.random.random()).collect::<Vec<_>>();
                 image.put(&run, tag);
                 (image.state, image.operations) = (ChunkState::At(fixed), kept.clone());
@@ -536,4 +539,10 @@ const ALL_BUGS: [Bug; 6] = [
 fn the_checker_detects_lying_disks_and_injected_bugs() {
     // Few seeds reuse a freed unit early enough to show `SkipQuarantine`. The search ends at the first that does.
     assert_all_detected(400, &ALL_BUGS, simulate);
+}
+
+#[test]
+fn the_checker_detects_numbers_that_are_narrowed_to_32_bits() {
+    let bugs = [Bug::NarrowSector, Bug::NarrowBlock, Bug::NarrowSequence, Bug::NarrowGroup];
+    assert_bugs_detected(3, &bugs, |seed| simulate(seed, None));
 }

@@ -115,11 +115,11 @@ impl World {
             meta,
             store,
             paging: PagingWorkload::new(seed),
-            tree: Tree::new(),
+            tree: if seed.is_multiple_of(2) { Tree::new() } else { pflex_proto::near_wrap::tree() },
             volumes: vec![Volume { head: LayerId(0), frozen: false }],
             stacks: (0..STACKS).map(|index| (chunk(index), vec![(Ticket(0), image.clone())])).collect(),
             durable: Ticket(0),
-            sequence: 0,
+            sequence: pflex_proto::near_wrap::FAST_COUNTER,
             tag: 0,
             reads: Vec::new(),
             durability_bug,
@@ -518,5 +518,5 @@ fn large_overwrites_keep_their_content_through_merges_compaction_and_crashes() {
 
 #[test]
 fn the_layer_checker_detects_lying_disks_and_injected_bugs() {
-    assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer], simulate);
+    assert_all_detected(60, &[Bug::SkipSlots, Bug::MergeOverNewer, Bug::NarrowLayer], simulate);
 }

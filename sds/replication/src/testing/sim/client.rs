@@ -68,7 +68,13 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(index: u64) -> Self {
         let key = ClientKey { sdc: SdcId(index as u32 + 1), volume: VolumeId(1) };
-        Self { key, next_operation: 1, next_pending: 0, pending: BTreeMap::new(), dirty: BTreeMap::new() }
+        Self {
+            key,
+            next_operation: super::aging::first() + 1,
+            next_pending: 0,
+            pending: BTreeMap::new(),
+            dirty: BTreeMap::new(),
+        }
     }
 
     pub(super) fn next_operation(&mut self) -> OperationId {

@@ -5,6 +5,7 @@
 //! seed and its last events; `PFLEX_SIM_TRACE` prints all. `coded` has the simulations of coded pools,
 //! and `links` those of half-working networks.
 
+mod aging;
 mod client;
 mod coded;
 mod divergence;

@@ -93,7 +93,7 @@ impl World {
     /// Creates a simulation with snapshots and clones. Every third seed uses a writeback pool.
     pub(super) fn with_layers(seed: u64) -> Self {
         let mut world = Self::new(seed, seed.is_multiple_of(3));
-        world.add_volume(seed, Tree::new(), LayerId(0));
+        world.add_volume(seed, super::aging::tree(), LayerId(0));
         world.after(MS, SimEvent::Volumes);
         world
     }

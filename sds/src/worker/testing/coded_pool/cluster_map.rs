@@ -46,7 +46,7 @@ pub(super) struct Mdm {
 
 impl Mdm {
     pub(super) fn new(scheme: Scheme) -> Self {
-        let mut tree = Tree::new();
+        let mut tree = pflex_proto::near_wrap::tree();
         let head = tree.add_layer(LayerId(0)).unwrap();
         tree.retire_unused(&BTreeSet::from([head]));
         let (compression, rebuild, devices, pgs, deleted, first_pg_count, revision, map) = Default::default();
@@ -219,7 +219,7 @@ impl Mdm {
     fn change(&mut self, selects: impl Fn(&pb::Pg) -> bool, change: impl Fn(&mut pb::Pg)) {
         for pg in self.pgs.iter_mut().filter(|pg| selects(pg)) {
             change(pg);
-            pg.epoch += 1;
+            pg.epoch = pg.epoch.max(pflex_proto::near_wrap::SLOW_COUNTER) + 1;
         }
         self.map = None;
     }

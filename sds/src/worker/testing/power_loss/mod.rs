@@ -122,14 +122,18 @@ struct Pair {
 impl Pair {
     fn new(seed: u64, kind: Scenario) -> Self {
         let replicas = [1, 2].map(|n| {
-            let (device, meta) = testing::disk_of(n);
+            let (device, meta) = testing::aged_disk(n);
             TestReplica::open(n, device, meta)
         });
         let history = (0..CHUNKS).map(|index| (chunk(index), Vec::new())).collect();
         let random = ChaCha8Rng::seed_from_u64(seed);
         let volumes = (kind == Scenario::Layers).then(Volumes::new);
         let writeback = kind == Scenario::Writeback;
-        Self { writeback, volumes, ..Self::from_parts(random, replicas, Epoch(1), 0, 0, history) }
+        Self {
+            writeback,
+            volumes,
+            ..Self::from_parts(random, replicas, Epoch(pflex_proto::near_wrap::SLOW_COUNTER), 0, 0, history)
+        }
     }
 
     fn from_parts(

@@ -44,7 +44,7 @@ pub(super) struct Layers(BTreeMap<LayerId, Vec<Option<u32>>>);
 
 impl Volumes {
     pub(super) fn new() -> Self {
-        Self { tree: Tree::new(), all: vec![Volume { head: LayerId(0), frozen: false }] }
+        Self { tree: pflex_proto::near_wrap::tree(), all: vec![Volume { head: LayerId(0), frozen: false }] }
     }
 
     /// Randomly takes a snapshot, makes a clone or deletes a volume.

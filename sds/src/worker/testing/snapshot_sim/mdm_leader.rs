@@ -129,7 +129,7 @@ impl Leader {
     }
 
     fn grow(&mut self, on: Volume) -> LayerId {
-        self.trees.entry(on.tree).or_default().add_layer(on.head).unwrap()
+        self.trees.entry(on.tree).or_insert_with(pflex_proto::near_wrap::tree).add_layer(on.head).unwrap()
     }
 
     fn begin_attempt(&mut self, purpose: BarrierPurpose, volumes: Vec<VolumeId>) {

@@ -21,7 +21,7 @@ pub(super) struct Pg {
 impl Pg {
     pub(super) fn new(index: usize, copies: usize) -> Self {
         let replicas: Vec<_> = (index..index + copies).map(|node| node % NODES).collect();
-        Self { epoch: 1, in_sync: replicas.clone(), replicas }
+        Self { epoch: pflex_proto::near_wrap::SLOW_COUNTER, in_sync: replicas.clone(), replicas }
     }
 
     pub(super) fn primary(&self) -> usize {

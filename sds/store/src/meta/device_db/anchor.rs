@@ -53,6 +53,13 @@ impl Anchor {
         (0..2).flat_map(slot).filter_map(decode).max_by_key(|anchor| anchor.sequence)
     }
 
+    /// Lets the numbers of an empty database start just below 2^32, with the first block of a segment.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) const fn aged(self) -> Self {
+        let first = (1 << 32) - super::manifest::SEGMENT_BLOCKS;
+        Self { sequence: pflex_proto::near_wrap::FAST_COUNTER, first, end: first, sweep_start: first, ..self }
+    }
+
     /// Writes the anchor durably.
     pub(super) fn write(&self, area: &Area, device: DeviceUuid) -> Result<(), DeviceError> {
         let mut rest = MAGIC.to_vec();

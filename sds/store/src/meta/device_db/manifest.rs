@@ -21,7 +21,7 @@ use crate::device::ALIGNMENT;
 const HEADER_BYTES: usize = 4 + 8 + 4 + 1 + 2;
 pub(super) const PAYLOAD_BYTES: usize = ALIGNMENT - HEADER_BYTES;
 const HALF: usize = SEGMENT / 2;
-const SEGMENT_BLOCKS: u64 = (HALF / ALIGNMENT) as u64;
+pub(super) const SEGMENT_BLOCKS: u64 = (HALF / ALIGNMENT) as u64;
 
 struct Block<'a> {
     previous: u32,

@@ -95,6 +95,8 @@ impl DeviceDb {
         units: &[UnitId],
         server: Option<&Arc<dyn MetaStore>>,
     ) -> Result<Arc<Self>, OpenError> {
+        #[cfg(any(test, feature = "testing"))]
+        let is_aged = crate::testing::aged::units(superblock.geometry.units, device.is_thin()).is_some();
         let area = Area::new(device, superblock.geometry);
         area.preallocate(units)?;
         Anchor::erase(&area)?;
@@ -102,6 +104,8 @@ impl DeviceDb {
         let salt = crc32c::crc32c(&[&superblock.uuid.as_bytes()[..], &superblock.sequence.to_le_bytes()].concat());
         let shared = Shared::new(superblock.uuid, salt, area, Tables::default());
         let anchor = Anchor { salt, ..Anchor::default() };
+        #[cfg(any(test, feature = "testing"))]
+        let anchor = if is_aged { anchor.aged() } else { anchor };
         Self::start(Writer::new(shared, anchor, Manifest::default(), Segments::default(), 0), server)
     }
 

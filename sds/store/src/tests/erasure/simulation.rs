@@ -71,9 +71,9 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
-        let (device, meta) = formatted_self_contained(UNITS);
+        let (device, meta) = Layout::Device.format(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
-        let (mut tree, sharded) = (Tree::new(), [chunk(0), neighbour(), chunk(1)]);
+        let (mut tree, sharded) = (pflex_proto::near_wrap::tree(), [chunk(0), neighbour(), chunk(1)]);
         // A new volume starts in layer 1, and a moved one in layer 0.
         let head = if seed.is_multiple_of(2) { tree.add_layer(LayerId(0)).unwrap() } else { LayerId(0) };
         let mut world = Self {

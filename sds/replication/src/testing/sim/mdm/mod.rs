@@ -466,7 +466,7 @@ impl Mdm {
             config.volatility = config.volatility.next();
         }
         let before = std::mem::replace(&mut config.in_sync, in_sync);
-        config.epoch = config.epoch.next();
+        config.epoch = super::aging::next_epoch(config.epoch);
         config.primary = primary;
         placement.targets = targets;
         placement.carry_holders(before);

@@ -180,7 +180,7 @@ impl Image {
         let chunks = self.chunks.values().filter_map(|chunk| chunk.version);
         let executed = operations.entries.iter().map(|entry| entry.version);
         let highest = chunks.chain(executed).map(|version| version.sequence).max().unwrap_or_default();
-        let highest = highest.max(self.floor);
+        let highest = super::aging::highest(highest.max(self.floor));
         Recovered { highest, watermark: self.watermark, watermark_volatility: self.watermark_volatility, operations }
     }
 }
