@@ -102,11 +102,17 @@ impl LayerSelection {
     /// `sizes` has the stack's layers, each with the number of blocks that must be read for it.
     #[must_use]
     pub fn first_page(&self, sizes: &BTreeMap<LayerId, u32>) -> Self {
+        self.first_page_within(sizes, PAGE_LAYERS)
+    }
+
+    /// Like [`Self::first_page`], with a lower limit on the layers.
+    #[must_use]
+    pub fn first_page_within(&self, sizes: &BTreeMap<LayerId, u32>, max_layers: usize) -> Self {
         let mut blocks = 0;
         let mut selected = sizes.iter().filter(|(layer, _)| self.contains(**layer)).enumerate();
         let first_left_out = selected.find(|(index, (_, size))| {
             blocks += **size;
-            *index > 0 && (*index == PAGE_LAYERS || blocks > BLOCKS_PER_CHUNK)
+            *index > 0 && (*index == max_layers || blocks > BLOCKS_PER_CHUNK)
         });
         Self { until: first_left_out.map(|(_, (layer, _))| *layer).or(self.until), ..self.clone() }
     }

@@ -249,6 +249,18 @@ fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
 
 #[test]
 fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
+    assert_second_page_is_too_much([256, 1].map(|blocks| vec![BlockRun { blocks, ..delta(5).runs.remove(0) }]));
+}
+
+/// Runs of zeros have no data, but the receiver's decoder limits their number.
+#[test]
+fn a_fix_never_has_more_runs_than_a_page() {
+    let zeros = BlockRun { content: RunContent::Zeros, ..delta(5).runs.remove(0) };
+    assert_second_page_is_too_much([crate::limits::MAX_DELTA_RUNS, 1].map(|runs| vec![zeros.clone(); runs]));
+}
+
+/// Has a new primary find these two pages of differences from its secondary.
+fn assert_second_page_is_too_much([first, second]: [Vec<BlockRun<u64>>; 2]) {
     let (tree, _) = volume();
     let leases = Leases::new(member(1), Time(0));
     let recovered = Recovered { highest: Sequence(9), ..Recovered::default() };
@@ -270,14 +282,13 @@ fn a_replica_that_diverges_too_far_is_removed_and_resynced() {
         panic!("{out:?}")
     };
     harness.handle(Event::Listed { round: own, page: VersionPage::whole(entry(9)) });
-    let mut page = |blocks, next| {
+    let mut page = |runs, next| {
         harness.receive(member(2), Body::Digests { round, chunk: chunk(0), digests: digests(Some(&tree), &[]) });
-        let mut image = ChunkDelta { tree: Some(Arc::clone(&tree)), ..delta(5) };
-        image.runs[0].blocks = blocks;
+        let image = ChunkDelta { tree: Some(Arc::clone(&tree)), runs, ..delta(5) };
         harness.handle(Event::DeltaRead { round, chunk: chunk(0), delta: Some(image), next })
     };
-    assert!(matches!(sent_messages(&page(256, Some(LayerId(1))))[..], [Body::DigestsRequest { .. }]));
-    let out = page(1, None);
+    assert!(matches!(sent_messages(&page(first, Some(LayerId(1))))[..], [Body::DigestsRequest { .. }]));
+    let out = page(second, None);
     assert_eq!(sent_messages(&out), [], "a partial fix would match neither version");
     let out = harness.handle(Event::Tick { jitter: 0 });
     let leaves =

@@ -6,3 +6,4 @@ pub(super) mod erasure_counters;
 pub(super) mod handle;
 pub(super) mod io_rates;
 pub(super) mod metadata_status;
+pub(super) mod page_limits;

@@ -22,6 +22,7 @@ use crate::{
         erasure::CodedBlocks,
     },
     store::{BlockRange, CodedRun, Read, ReadData, RowError, views::Reads},
+    worker::context::page_limits::PAGE_LAYERS,
 };
 
 /// Blocks that are hashed before the event loop gets a turn: about 0.1 ms.
@@ -61,7 +62,7 @@ impl Page<Read> {
         let mut sizes: BTreeMap<_, _> = theirs.blocks.keys().map(|at| (at.layer, 0)).collect();
         let size = |layer: &Layer<Read>| span(layer.local).map_or(0, |span| span.count().into());
         sizes.extend(layers.iter().map(|(id, layer)| (*id, size(layer))));
-        let selection = theirs.layers.first_page(&sizes);
+        let selection = theirs.layers.first_page_within(&sizes, PAGE_LAYERS);
         layers.retain(|id, _| selection.contains(*id));
         for (id, layer) in &mut layers {
             let view = tree.map(|tree| tree.layer_view(*id));

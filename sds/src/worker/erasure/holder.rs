@@ -20,14 +20,13 @@ use crate::{
     replication::{
         Event, ListCursor,
         erasure::{Caller, CodedEvent, ListedStack, ShardError, ShardPage, ShardReply, ShardRequest, StripeKey},
-        limits::AUDIT_PAGE_STACKS,
     },
     store::{
         ApplyError, BlockRange, Durable, ListedShard, MetadataLocation, ReadData, ReadError, Ticket, owner_pg,
         shard_pg, shard_stack_of, views::Shards,
     },
     worker::{
-        context::env::Env,
+        context::{env::Env, page_limits::PAGE_STACKS},
         disk::reader::{ReadCompletion, ReadCompletions},
         pacing::resync_throttle::ResyncThrottle,
         pg::{
@@ -201,7 +200,7 @@ fn missing_rows(store: &mut Shards, pg: PgId, request: &ShardRequest<Payload>) -
         }
         ShardRequest::Verify(key) => vec![shard_stack_of(key.chunk)],
         ShardRequest::Delete(keys) => keys.iter().map(|key| shard_stack_of(key.chunk)).collect(),
-        ShardRequest::List(from) => store.shard_stacks(pg, stacks_after(*from)).take(AUDIT_PAGE_STACKS).collect(),
+        ShardRequest::List(from) => store.shard_stacks(pg, stacks_after(*from)).take(PAGE_STACKS).collect(),
         ShardRequest::Discard(_) => Vec::new(),
     }
 }
@@ -278,7 +277,7 @@ fn delete(store: &mut Shards, pg: PgId, keys: &[StripeKey]) -> Result<Option<Tic
 
 /// Lists the shards of `position`, and deletes those that the device has kept from an earlier one.
 fn list(store: &mut Shards, pg: PgId, from: ListCursor, position: ShardPosition) -> Result<ShardPage, ShardError> {
-    let page = store.list_shards(pg, stacks_after(from), AUDIT_PAGE_STACKS).map_err(|_| ShardError::Refused)?;
+    let page = store.list_shards(pg, stacks_after(from), PAGE_STACKS).map_err(|_| ShardError::Refused)?;
     let damaged =
         page.damaged.into_iter().map(|stack| (stack, ListedStack { stack, is_damaged: true, shards: Vec::new() }));
     let mut stacks: BTreeMap<_, _> = damaged.collect();

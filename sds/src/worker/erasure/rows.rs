@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// The rows in a page of an audit: those of a holder's page, if the volume is dense.
-const PAGE_ROWS: usize = 512;
+const PAGE_ROWS: usize = if cfg!(test) { 1 } else { 512 };
 /// The rows that are read ahead at a time.
 const READ_AHEAD: usize = 32;
 

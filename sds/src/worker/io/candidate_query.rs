@@ -32,7 +32,7 @@ const CHUNK: u64 = CHUNK_SIZE as u64;
 /// about a millisecond.
 const MAX_SPAN: u64 = 1 << 21;
 /// The chunks that pass the index's filter in one page. Each costs far more than a skipped one.
-const MAX_EXAMINED: usize = 8192;
+const MAX_EXAMINED: usize = if cfg!(test) { 2 } else { 8192 };
 /// The layer numbers that are tested one by one for a chunk whose summary cannot list its layers.
 const MAX_TESTED_LAYERS: u32 = 64;
 

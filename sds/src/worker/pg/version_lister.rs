@@ -15,10 +15,10 @@ use crate::{
 };
 
 /// Maximum entries per page. A resyncing PG holds about one page of each replica, and a device has hundreds of PGs.
-const MAX_ENTRIES: usize = 512;
+const MAX_ENTRIES: usize = if cfg!(test) { 2 } else { 512 };
 const _: () = assert!(MAX_ENTRIES <= LIST_PAGE);
 /// Maximum chunks of its PG that one page examines, and the budget of one loop iteration: about 0.2 ms.
-const MAX_EXAMINED: usize = 4096;
+const MAX_EXAMINED: usize = if cfg!(test) { 24 } else { 4096 };
 /// A scan skips about this many chunks of other PGs in the time that it takes to examine one.
 const SKIPPED_PER_EXAMINED: u64 = 128;
 
@@ -155,12 +155,12 @@ mod tests {
 
     #[tokio::test]
     async fn scans_take_turns_within_a_budget_and_a_short_list_does_not_wait() {
-        let (mut worker, _reports) = worker_with_chunks(12, MAX_ENTRIES as u64).await;
+        let (mut worker, _reports) = worker_with_chunks(12, 10).await;
         let (store, pgs, mut lister) = (&worker.store, &mut worker.pgs, VersionLister::default());
         (0..11).for_each(|index| lister.request(store, pgs, request(pg(index), None)));
         assert_eq!(answered(pgs), (0..8).map(pg).collect::<Vec<_>>());
         for index in [9, 11] {
-            lister.request(store, pgs, request(pg(index), Some(MAX_ENTRIES as u64 - 3)));
+            lister.request(store, pgs, request(pg(index), Some(9)));
         }
         lister.answer_waiting(store, pgs);
         assert_eq!(answered(pgs), [pg(9), pg(11)], "only short lists are answered once the budget is spent");

@@ -16,8 +16,9 @@ use pflex_proto::{
     pb::KnownTree,
 };
 
-/// Maximum number of tombstones of deleted volume trees, about 30 bytes each. The oldest are dropped first.
-const MAX_TOMBSTONES: usize = 1024;
+/// Maximum number of tombstones of deleted volume trees, about 30 bytes each. The oldest are dropped first. Only
+/// a restore of the MDMs reads them: the purge of a deleted tree's data depends on the map alone.
+const MAX_TOMBSTONES: usize = if cfg!(test) { 2 } else { 1024 };
 
 /// The snapshot layer trees, with their volumes, that this device keeps on disk so that lost MDMs can be rebuilt.
 #[derive(Debug)]
@@ -114,21 +115,28 @@ mod tests {
     use pflex_proto::pb;
 
     use super::*;
+    use crate::{store::Store, worker::testing};
 
     const OWN: DeviceId = DeviceId(1);
+
+    fn without_trees(revision: u64) -> pb::ClusterMap {
+        pb::ClusterMap {
+            cluster_id: vec![1; 16],
+            revision,
+            devices: vec![pb::Device { id: 1, uuid: vec![1; 16], pool_id: 1, ..Default::default() }],
+            last_volume_id: Some(9),
+            ..Default::default()
+        }
+    }
 
     /// Returns a map in which tree 1 of the pool has these snapshots, or is deleted if there are none.
     fn map(revision: u64, pool_id: u32, snapshots: &[u64]) -> Arc<ClusterMap> {
         let snapshot = |id: &u64| pb::Volume { id: *id, vtree_id: 1, pool_id, frozen: true, ..Default::default() };
         let tree = Tree::new().to_message(VtreeId(1), PoolId(pool_id), Revision(2));
         let full = pb::ClusterMap {
-            cluster_id: vec![1; 16],
-            revision,
-            devices: vec![pb::Device { id: 1, uuid: vec![1; 16], pool_id: 1, ..Default::default() }],
             volumes: snapshots.iter().map(snapshot).collect(),
             trees: snapshots.first().map(|_| tree).into_iter().collect(),
-            last_volume_id: Some(9),
-            ..Default::default()
+            ..without_trees(revision)
         };
         Arc::new(ClusterMap::from_full(full).unwrap())
     }
@@ -154,6 +162,36 @@ mod tests {
         let restarted = || PersistedTrees::new(known.records.values().cloned().collect());
         assert_eq!(written(&mut restarted(), &map(4, 1, &[])), []);
         assert_eq!(written(&mut restarted(), &map(6, 1, &[])), [(6, 0)]);
+    }
+
+    #[test]
+    fn more_deletions_during_an_absence_than_there_are_tombstones_leave_no_record_of_a_deleted_volume() {
+        let with_trees = |revision, ids: &[u64]| {
+            let volume =
+                |id: &u64| pb::Volume { id: *id, vtree_id: *id, pool_id: 1, frozen: true, ..Default::default() };
+            let tree = |id: &u64| Tree::new().to_message(VtreeId(*id), PoolId(1), Revision(2));
+            let full = pb::ClusterMap {
+                volumes: ids.iter().map(volume).collect(),
+                trees: ids.iter().map(tree).collect(),
+                ..without_trees(revision)
+            };
+            Arc::new(ClusterMap::from_full(full).unwrap())
+        };
+        let (device, meta) = testing::disk();
+        let open = || Store::open(device.clone(), meta.clone(), testing::store_config(1)).unwrap();
+        // Each start of the device sees one map. Its records are listed with their numbers of volumes.
+        let records_after = |map: Arc<ClusterMap>| {
+            let (store, opened) = open();
+            let rows = PersistedTrees::new(opened.trees).apply_map(&map, OWN);
+            store.persist_configs_and_trees(&[], &rows, Box::new(Result::unwrap));
+            drop(store);
+            Vec::from_iter(open().1.trees.into_iter().map(|known| (known.tree.unwrap().id, known.volumes.len())))
+        };
+        assert_eq!(records_after(with_trees(3, &[1, 2, 3, 4, 5, 6])).len(), 6);
+        let returned = with_trees(4, &[1, 2]);
+        assert!((3..=6).all(|id| returned.is_tree_deleted(VtreeId(id))), "the data is purged without a tombstone");
+        assert_eq!(records_after(returned), [(1, 1), (2, 1), (5, 0), (6, 0)]);
+        assert_eq!(records_after(with_trees(5, &[2])), [(1, 0), (2, 1), (6, 0)], "the oldest tombstone goes");
     }
 
     #[test]

@@ -97,7 +97,7 @@ async fn resync() -> (usize, usize) {
 
 #[tokio::test]
 async fn a_resync_copies_what_the_joiner_lacks_page_by_page() {
-    assert_eq!(LocalSet::new().run_until(resync()).await, (2, 200));
+    assert_eq!(LocalSet::new().run_until(resync()).await, (550, 200));
 }
 
 #[tokio::test]

@@ -42,7 +42,7 @@ const MAX_JOBS: usize = 64;
 const MAX_BYTES: u32 = 4 << 20;
 const MAX_PIECES: usize = 64;
 /// The number of chunks that a volume move lists for copying per event loop iteration.
-const LISTED_PER_ITERATION: usize = 256;
+const LISTED_PER_ITERATION: usize = if cfg!(test) { 1 } else { 256 };
 /// The chunk indexes that one iteration searches for chunks with the round's layers, in at most a millisecond.
 const SEARCHED_PER_ITERATION: u64 = 1 << 20;
 /// Timeout after which a volume move resends blocks that the target has not acknowledged.

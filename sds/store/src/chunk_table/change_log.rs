@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Limit on the listed changes: far more than a device makes durable in one tick of the data thread.
-const MAX_CHANGES: usize = 1 << 16;
+const MAX_CHANGES: usize = if cfg!(test) { 64 } else { 1 << 16 };
 
 /// The chunks changed since the log was last taken; `None` if any chunk may have changed.
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@ use super::shard_stack::{first_chunk_of_window, first_stack_of_window, shard_sta
 use crate::{ChunkFilter, ChunkSummary, Store, just_before};
 
 /// A page ends with the window in which it has examined this many chunks, even if none has a stripe.
-const MAX_EXAMINED: usize = 4096;
+const MAX_EXAMINED: usize = if cfg!(test) { 8 } else { 4096 };
 
 impl Store {
     /// Returns the PG's chunks that have stripes or are damaged, and whose shard stacks are in `range`. After about

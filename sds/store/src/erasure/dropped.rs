@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// Limit on the listed stripes: more than a device drops in one tick of the data thread.
-const MAX_DROPPED: usize = 1 << 14;
+pub(crate) const MAX_DROPPED: usize = if cfg!(test) { 64 } else { 1 << 14 };
 
 /// A stripe that its chunk's row has stopped naming.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

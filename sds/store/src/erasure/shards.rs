@@ -22,9 +22,9 @@ use crate::{
 };
 
 /// Limit on the shards in a row: four stripes in every layer of four times the average number of chunks.
-const MAX_STACK_SHARDS: usize = 1 << 14;
+pub(crate) const MAX_STACK_SHARDS: usize = if cfg!(test) { 200 } else { 1 << 14 };
 /// A page of a listing ends with the stack that brings it to this many shards.
-const PAGE_SHARDS: usize = 4096;
+const PAGE_SHARDS: usize = if cfg!(test) { 100 } else { 4096 };
 
 /// A shard that a holder has durably.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,7 +8,10 @@ use pflex_testing::blocks::{self_checksummed, with_checksum_of_zeros};
 use super::*;
 use crate::{
     replication::{BlockState, Body, Message},
-    worker::network::wire::{self, LastTrees, compat::OldPeer},
+    worker::{
+        context::page_limits::{PAGE_BLOCKS, PAGE_LAYERS},
+        network::wire::{self, LastTrees, compat::OldPeer},
+    },
 };
 
 const ROUND: Round = Round(1);
@@ -132,6 +135,27 @@ async fn the_trims_of_300_clones_fit_into_their_messages() {
             theirs.layers.from = next;
         }
         assert_eq!(runs, 128 + 300 * 256);
+    })
+    .await;
+}
+
+/// Zero markers need no read, so only the number of layers ends these pages.
+#[tokio::test]
+async fn full_pages_of_digests_pass_the_decoder_and_the_last_one_is_not_lost() {
+    local(async {
+        let mut tree = pflex_proto::near_wrap::tree();
+        let clones: Vec<_> = (0..2 * PAGE_LAYERS + 1).map(|_| tree.add_layer(LayerId(0)).unwrap()).collect();
+        let tree = Arc::new(tree);
+        let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
+        for replica in [&mut primary, &mut joiner] {
+            replica.write_blocks(LayerId(0), (0..256).map(self_checksummed)).await;
+            for layer in &clones {
+                replica.write_extent(*layer, Extent::CHUNK, WriteKind::Zeroes).await;
+            }
+        }
+        primary.write_blocks(clones[2 * PAGE_LAYERS], [self_checksummed(1)]).await;
+        assert_eq!(joiner.digests(Some(&tree), clones[0]).await.blocks.len(), PAGE_BLOCKS);
+        assert_eq!(primary.resync(&mut joiner, Some(&tree), |_| {}).await, (1, 3));
     })
     .await;
 }

@@ -124,7 +124,7 @@ async fn replication_proceeds_while_clients_are_at_their_bound() {
         device.until_held(MAX_HELD_FRAMES).await;
         let (round, last) = (Round(1), Sequence(STORED));
         device.replicate(&mut link, Body::Collect { round }).await;
-        assert!(matches!(link.next_body().await, Body::VersionList { .. }));
+        while !matches!(link.next_body().await, Body::VersionList { more: false, .. }) {}
         device.replicate(&mut link, Body::Open { round, last, operations: Default::default() }).await;
         assert!(matches!(link.next_body().await, Body::Opened { .. }));
         let write = replication::OrderedWrite {
@@ -159,7 +159,7 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
         let device = Fixture::start(false).await;
         let (mut link, round) = (device.connect(Peer::Replication(PEER)).await, Round(1));
         device.replicate(&mut link, Body::Collect { round }).await;
-        assert!(matches!(link.next_body().await, Body::VersionList { .. }));
+        while !matches!(link.next_body().await, Body::VersionList { more: false, .. }) {}
         let sent = (0..(MAX_HELD_FRAMES + 2 * MAX_BATCH) as u64).map(|n| chunk(n % (STORED + 1)));
         for chunk in sent.clone() {
             // Without layers to read, the replies have the order of the requests.

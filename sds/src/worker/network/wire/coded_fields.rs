@@ -18,8 +18,9 @@ use crate::{
     replication::{
         Body, Extent,
         erasure::{CodedBlocks, ListedStack, ShardError, ShardMessage, ShardPage, ShardReply, ShardRequest, StripeKey},
-        limits::{AUDIT_PAGE_SHARDS, AUDIT_PAGE_STACKS, DELETION_BATCH},
+        limits::{AUDIT_PAGE_SHARDS, DELETION_BATCH},
     },
+    worker::context::page_limits::PAGE_STACKS,
 };
 
 /// The tags of a request to a holder and of its reply. The id follows, and then a tag for the kind.
@@ -169,9 +170,7 @@ impl Decoder<'_> {
             1 => ShardReply::Done,
             2 => ShardReply::Data(self.piece()?),
             3 => ShardReply::Digest(self.get()?),
-            4 => {
-                ShardReply::Page(ShardPage { end: self.cursor()?, stacks: self.list(AUDIT_PAGE_STACKS, Self::stack)? })
-            }
+            4 => ShardReply::Page(ShardPage { end: self.cursor()?, stacks: self.list(PAGE_STACKS, Self::stack)? }),
             5 => {
                 let index = self.get::<u8>()?;
                 ShardReply::Failed(*ERRORS.get(usize::from(index)).ok_or(invalid("error of a holder", index))?)

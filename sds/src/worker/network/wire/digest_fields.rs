@@ -4,7 +4,10 @@
 use pflex_proto::{codec::CodecError, ids::LayerId};
 
 use super::{Decoder, Encoder};
-use crate::replication::{BlockState, Digest, Digests, LayerBlock, LayerSelection, limits::MAX_DELTA_RUNS};
+use crate::{
+    replication::{BlockState, Digest, Digests, LayerBlock, LayerSelection},
+    worker::context::page_limits::PAGE_BLOCKS,
+};
 
 /// Maximum layers that a message names. A tree with more would not fit into a frame.
 pub(super) const MAX_LAYERS: usize = 256 << 10;
@@ -46,7 +49,7 @@ impl Decoder<'_> {
 
     pub(super) fn digests(&mut self) -> Result<Digests, CodecError> {
         let layers = self.selection()?;
-        let blocks = self.list(MAX_DELTA_RUNS, |decoder| {
+        let blocks = self.list(PAGE_BLOCKS, |decoder| {
             let at = LayerBlock { layer: decoder.get()?, block: decoder.get::<u8>()?.into() };
             let state = match decoder.get::<u8>()? {
                 ZEROS => BlockState::Zeros,

@@ -15,7 +15,7 @@ use crate::{
 
 /// Maximum number of runs in a delta, and of unreadable blocks in a scrub's reply.
 // Expires after 0.7: a server of 0.6.0 sends all layers at once, not a page of `MAX_DELTA_RUNS`.
-const MAX_RUNS: usize = 8 * MAX_DELTA_RUNS;
+const MAX_RUNS: usize = if cfg!(test) { MAX_DELTA_RUNS } else { 8 * MAX_DELTA_RUNS };
 
 const ZEROS: u8 = 0;
 const DATA: u8 = 1;

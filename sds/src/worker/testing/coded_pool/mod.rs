@@ -6,6 +6,7 @@ mod client;
 mod cluster_map;
 mod damage_sweep;
 mod lost_writes;
+mod small_pages;
 mod space;
 mod stalls;
 mod tests;

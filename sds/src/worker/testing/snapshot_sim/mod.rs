@@ -335,6 +335,9 @@ fn each_resynced_replica_matches_the_model() {
         "power loss of both",
         "replacement",
         "resync",
+        "next page of chunks",
+        "full page of layers",
+        "version beyond 2^32",
     ];
     run_seeds(Scenario::with_absences, 5, &wanted);
 }

@@ -90,9 +90,13 @@ impl World {
         let mut message = wire::decode(&body, payload, &mut trees[from]).unwrap();
         assert!(wire::verify_data(&mut message, worker.env.checksum_kind()));
         let is_delta = matches!(&message.body, Body::SyncChunk { delta, .. } if !delta.runs.is_empty());
+        let limit = limit_reached_by(&message.body);
         worker.pgs.get_or_create(worker.links.connected(), message.pg);
         worker.pgs.push(message.pg, Event::Message(message));
         worker.run_cores();
+        if let Some(limit) = limit {
+            self.note(limit);
+        }
         if is_delta {
             self.on_delta(from, index);
         }
@@ -112,4 +116,18 @@ pub(super) fn deliver_frame(worker: &mut Worker, frame: &SentFrame, bug: Option<
         worker.moves.on_copied(&worker.env, RequestId(frame.request_id), outcome);
     }
     worker.run_cores();
+}
+
+fn limit_reached_by<D>(body: &Body<D>) -> Option<&'static str> {
+    match body {
+        Body::ListMore { .. } => Some("next page of chunks"),
+        Body::Write { write, .. } if write.version.sequence.0.min(write.version.epoch.0) > u32::MAX.into() => {
+            Some("version beyond 2^32")
+        }
+        Body::Digests { digests, .. } if digests.layers.until.is_some() => {
+            let layers: std::collections::BTreeSet<_> = digests.blocks.keys().map(|at| at.layer).collect();
+            (layers.len() == crate::worker::context::page_limits::PAGE_LAYERS).then_some("full page of layers")
+        }
+        _ => None,
+    }
 }

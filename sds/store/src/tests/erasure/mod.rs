@@ -3,6 +3,7 @@
 mod base_layer;
 mod coded_blocks;
 mod formats;
+mod limits;
 mod shards;
 mod simulation;
 
