@@ -81,12 +81,14 @@ pub(super) struct World {
     compacted: Option<ChunkId>,
 }
 
+/// Returns the tags of a chunk that was written with [`run`].
 pub(super) fn read_through(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
-    let mut read = store.read_through(view, stack, BlockRange::WHOLE);
-    match std::pin::Pin::new(&mut read).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(result) => tagged::tags(&result.unwrap_or_else(|error| panic!("{error}")).data),
-        Poll::Pending => panic!("the device completes at once"),
-    }
+    tags(&ready(store.read_through(view, stack, BlockRange::WHOLE)).unwrap().data)
+}
+
+/// The same for [`tagged_run`].
+fn read_tagged(store: &mut Store, view: &View, stack: ChunkId) -> Vec<u32> {
+    tagged::tags(&ready(store.read_through(view, stack, BlockRange::WHOLE)).unwrap().data)
 }
 
 /// Asserts that every block of the data area is accounted for exactly once, as used or free.
@@ -335,7 +337,7 @@ impl World {
         let views: Vec<_> = self.volumes.iter().map(|volume| self.tree.view(volume.head)).collect();
         let mut kept = Vec::new();
         for (stack, images) in &self.stacks {
-            let found: Vec<_> = views.iter().map(|view| read_through(&mut store, view, *stack)).collect();
+            let found: Vec<_> = views.iter().map(|view| read_tagged(&mut store, view, *stack)).collect();
             let state = state_of(&store, *stack);
             let least = images.iter().rposition(|(ticket, _)| *ticket <= self.durable).unwrap();
             let is_found = |image: &Image| {
@@ -401,7 +403,7 @@ impl World {
                 self.device.set_manual(false);
                 for (stack, images) in &self.stacks {
                     let expected = images.last().unwrap().1.seen(&view, stack.index);
-                    assert_eq!(read_through(&mut self.store, &view, *stack), expected);
+                    assert_eq!(read_tagged(&mut self.store, &view, *stack), expected);
                 }
                 self.device.set_manual(true);
             }
