@@ -262,7 +262,7 @@ impl World {
         }
         // Wrong data is the worse finding, and may be the cause.
         self.check_all_replicas()?;
-        let (leader, clients, writes) = (&self.leader, &self.clients, &self.extents.writes);
+        let Self { leader, clients, extents: Extents { writes, .. }, .. } = &*self;
         let nodes = self.nodes.all.iter().map(Node::describe).collect::<Vec<_>>().join("\n");
         Err(format!("not reached without faults: {what}\n{nodes}\n{leader:?}\n{clients:?}\n{writes:?}"))
     }

@@ -209,7 +209,8 @@ impl Nodes {
         let revision =
             |node: &Node| (node.worker.env.own.device.0, node.worker.env.counters.layers.borrow().trees_revision);
         let reported: HashMap<u32, u64> = self.all.iter().map(revision).collect();
-        let (absent, is_present) = (self.absent, self.is_present(index));
+        let absent = self.absent;
+        let is_present = self.is_present(index);
         for other in (0..NODES).filter(|other| is_present && *other != index && Some(*other) != absent) {
             let [here, there] = self.all.get_disjoint_mut([index, other]).unwrap().map(|node| &mut node.worker);
             let request = here.pgs.leases_mut().request(self.now, there.env.own);
