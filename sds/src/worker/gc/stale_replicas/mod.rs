@@ -134,7 +134,9 @@ impl StaleReplicaGc {
         // A replica whose PG is placed here again is kept, unless it is already partially deleted.
         self.stages.retain(|pg, stage| {
             let given = map.pgs.get(pg).is_none_or(|config| is_placed_here(own, config));
-            *stage == RemovalStage::DeletingData || !given && trusted && held.contains_key(pg)
+            // `held` lacks a row from when its deletion begins.
+            let is_held = held.contains_key(pg) || *stage == RemovalStage::DeletingRow;
+            *stage == RemovalStage::DeletingData || !given && trusted && is_held
         });
         if !trusted {
             return Vec::new();

@@ -78,6 +78,16 @@ fn a_stale_replica_is_removed_after_the_grace_period() {
 }
 
 #[test]
+fn a_scan_while_the_row_is_being_deleted_does_not_forget_the_data() {
+    let map = map(10, 1, &[2, 3], &[2, 3]);
+    let mut stale_replicas = new_gc();
+    assert_eq!(stale_replicas.select_due(at(0), &map, &held(1), SpacePressure::Low), [test_pg()]);
+    assert_eq!(stale_replicas.select_due(at(1), &map, &BTreeMap::new(), SpacePressure::Low), []);
+    assert!(stale_replicas.mark_row_deleted(test_pg()));
+    assert_eq!(stale_replicas.next_to_purge(&map), Some(test_pg()));
+}
+
+#[test]
 fn space_pressure_skips_the_grace_period_of_a_redundant_replica() {
     assert_eq!(new_gc().select_due(at(0), &map(10, 1, &[2, 3], &[2, 3]), &held(1), SpacePressure::Low), [test_pg()]);
     assert!(!is_removed(&map(10, 1, &[2, 3], &[2]), 1, 600, SpacePressure::Low), "a degraded PG may need the replica");
