@@ -219,9 +219,12 @@ impl World {
                 _ = self.clients.operations.insert(frame.request_id, Operation { at: None, ..operation })
             }
             FrameKind::ReadReply if value_of(&frame.payload)? != value => {
+                let read = value_of(&frame.payload)?;
+                let stored = self.stored(self.leader.volumes[&volume]);
                 return Err(format!(
-                    "block {cell} of volume {volume} reads {}, not {value}",
-                    value_of(&frame.payload)?
+                    "block {cell} of volume {volume} reads {read}, not {value}; the stores have {stored:?}, the PGs \
+                     are {:?}, the absent node is {:?}, after {:?}",
+                    self.leader.pgs, self.nodes.absent, self.events
                 ));
             }
             FrameKind::WriteReply if !operation.has_run => {
