@@ -158,6 +158,8 @@ fn replicas_that_the_last_release_left_different_are_kept_read_and_chosen() {
     for (volume, server) in [("demo", "sds1"), ("demo", "sds2"), ("demo@damaged", "sds1")] {
         assert_eq!(image(volume, server), [[2; 8], [1; 8]].concat(), "{volume} on {server}");
     }
+    sample.expect(0, "snapshot create demo@repaired");
+    sample.expect(4, "volume export demo@repaired DIR/changes --since damaged");
     assert!(sample.expect(0, "event list").contains("the replicas of server sds2 overwrite the others for 8"));
 }
 

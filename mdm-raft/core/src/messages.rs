@@ -191,6 +191,7 @@ pub fn volume<'a>(
             must_be_empty: matches!(barrier.purpose, BarrierPurpose::Shrink { discard_data: false, .. }),
         }),
         frozen: volume.frozen,
+        is_rewritten: volume.is_rewritten,
         snapshot_of: volume.snapshot_of.map_or(0, VolumeId::get),
         taken_by: volume.created_by_barrier.map_or(0, |barrier| barrier.0),
         protected_until_ms: volume.protected.map_or(0, |protected| protected.until_wall_ms),

@@ -94,6 +94,10 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         Some(name) => Some(find_base_snapshot(session, &snapshot, name).await?),
         None => None,
     };
+    if let Some(base) = base.as_ref().filter(|base| base.is_rewritten) {
+        let what = format!("replicas of {} differed and were made equal, so its earlier export may differ", base.name);
+        return Err(Failure::new(Exit::Conflict, what).remedy("export a new snapshot without --since"));
+    }
     let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());
     let header = Header { snapshot: origin(&snapshot), since: base.as_ref().map(origin), size_bytes, encrypted };
     if encrypted {

@@ -189,6 +189,7 @@ pub(super) fn plain_volume(volume: &VolumeInfo) -> pb::Volume {
         head_layer_id: None,
         cut: None,
         frozen: false,
+        is_rewritten: false,
         snapshot_of: 0,
         taken_by: 0,
         protected_until_ms: 0,

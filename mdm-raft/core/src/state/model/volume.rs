@@ -53,6 +53,9 @@ pub struct Volume {
     pub wrapped_key: Vec<u8>,
     /// The volume is a read-only snapshot: its head is a closed layer.
     pub frozen: bool,
+    /// Replicas of this snapshot differed, and were made equal. No layer shows that change, so an earlier copy of the
+    /// snapshot is no base for an incremental one (safety rule S43).
+    pub is_rewritten: bool,
     /// For a snapshot: the source volume, which may have been deleted.
     pub snapshot_of: Option<VolumeId>,
     /// The open snapshot barrier that the volume is part of, if any.
@@ -73,6 +76,12 @@ impl Volume {
     /// Returns whether this is a snapshot or staging volume of a backup or replication, which users do not see.
     pub fn is_internal(&self) -> bool {
         pflex_proto::internal_volume::is_internal(&self.name)
+    }
+
+    /// Returns a number that two snapshots share if a copy of one, with the changes between them, equals the other.
+    pub const fn lineage(&self) -> u64 {
+        // No tree has such an id.
+        if self.is_rewritten { !self.id.get() } else { self.vtree.get() }
     }
 
     /// Returns whether this is the read-only copy of a peer's volume. Unlike a snapshot's, its content advances.

@@ -93,6 +93,7 @@ impl From<&Volume> for proto::Volume {
             // Omitted for a volume with one layer, so that its row keeps the format of earlier releases.
             head: (volume.head != volume.layer).then_some(volume.head.get()),
             frozen: volume.frozen,
+            rewritten: volume.is_rewritten,
             of: volume.snapshot_of.map_or(0, VolumeId::get),
             cut: volume.barrier.map_or(0, |barrier| barrier.0),
             taken: volume.created_by_barrier.map_or(0, |barrier| barrier.0),
@@ -122,6 +123,7 @@ pub(super) fn volume_of(id: VolumeId, row: proto::Volume) -> Result<Volume, RowE
         wrapped_key: row.wrapped_key,
         head: LayerId(row.head.unwrap_or(row.layer)),
         frozen: row.frozen,
+        is_rewritten: row.rewritten,
         snapshot_of: (row.of != 0).then_some(VolumeId(row.of)),
         barrier: (row.cut != 0).then_some(BarrierId(row.cut)),
         created_by_barrier: (row.taken != 0).then_some(BarrierId(row.taken)),
@@ -201,6 +203,7 @@ mod tests {
                 layer,
                 head,
                 frozen: true,
+                is_rewritten: true,
                 snapshot_of,
                 barrier,
                 created_by_barrier,

@@ -89,9 +89,10 @@ impl feature::Backups {
         }
     }
 
-    /// Returns whether the changes between a base and `snapshot` can be listed, which needs both in one volume tree.
+    /// Returns whether the changes between a base and `snapshot` can be listed. Both must be in one volume tree, and
+    /// the base must still have the bytes that were backed up.
     pub fn is_usable_base(&self, base: &BackupBase, snapshot: &Volume) -> bool {
-        self.volumes.get(base.snapshot).is_some_and(|kept| kept.vtree == snapshot.vtree)
+        self.volumes.get(base.snapshot).is_some_and(|kept| kept.lineage() == snapshot.lineage())
     }
 
     /// Returns what a backup builds on for this volume, or would build on if it started now.

@@ -124,7 +124,7 @@ fn point_volume(member: u64, volume: &Volume, peer_name: &str, token_per_io: boo
         wrapped_key: volume.wrapped_key.clone(),
         token_mode: if token_per_io { pb::TokenMode::PerIo } else { pb::TokenMode::Lease }.into(),
         peer_name: peer_name.to_owned(),
-        tree_id: volume.vtree.get(),
+        tree_id: volume.lineage(),
         ..Default::default()
     }
 }

@@ -230,6 +230,7 @@ pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Resu
         data: VolumeData::Presumed,
         wrapped_key: raw.wrapped_key,
         frozen: raw.frozen,
+        is_rewritten: raw.is_rewritten,
         snapshot_of: (raw.snapshot_of != 0).then_some(VolumeId(raw.snapshot_of)),
         // Any open snapshot barrier is dropped. The volume can keep the barrier's new head layer.
         barrier: None,

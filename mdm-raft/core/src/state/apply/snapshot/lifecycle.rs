@@ -33,6 +33,7 @@ impl Volume {
             created_wall_ms,
             epoch: VolumeEpoch(1),
             frozen: false,
+            is_rewritten: false,
             snapshot_of: None,
             barrier: None,
             created_by_barrier: None,
@@ -103,6 +104,7 @@ impl feature::Snapshots {
         self.update::<Volume>(snapshot.id, |volume| {
             volume.head = head;
             volume.frozen = false;
+            volume.is_rewritten = false;
         });
         done(snapshot.id.get())
     }

@@ -23,7 +23,7 @@ use crate::{
         },
         feature,
         limits::{MAX_BATCH, MAX_DIFFERENCES},
-        model::{Difference, Pg, PgVerification, Severity},
+        model::{Difference, Pg, PgVerification, Severity, Volume},
     },
 };
 
@@ -33,6 +33,7 @@ impl feature::Verification {
         if record.comparisons.len() > MAX_BATCH {
             return Err(validate::limit("cluster", MAX_BATCH, "comparisons in one command"));
         }
+        let mut rewritten = BTreeSet::new();
         for comparison in &record.comparisons {
             let PgRound { pool_id, index, epoch, round } = comparison.pg.unwrap_or_default();
             let id = PgId { pool: PoolId(pool_id), index: PgIndex(index) };
@@ -44,6 +45,7 @@ impl feature::Verification {
                     let key = (VtreeId(chunk.vtree_id), chunk.index);
                     if self.differences.get(key).is_some_and(|difference| difference.pg == id) {
                         self.remove::<Difference>(key);
+                        rewritten.insert(key.0);
                     }
                 }
                 None if is_conclusive && pg.verification.round == round => {
@@ -52,7 +54,17 @@ impl feature::Verification {
                 Some(_) | None => {}
             }
         }
+        rewritten.into_iter().for_each(|vtree| self.mark_rewritten(vtree));
         done(0_u64)
+    }
+
+    /// Any snapshot of the tree may have been read from the replica that was overwritten.
+    fn mark_rewritten(&mut self, vtree: VtreeId) {
+        let is_unmarked_snapshot = |volume: &&Volume| volume.frozen && !volume.is_standby() && !volume.is_rewritten;
+        let snapshots = self.snapshots().volumes_of_tree(vtree).filter(is_unmarked_snapshot);
+        for id in snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>() {
+            self.update::<Volume>(id, |snapshot| snapshot.is_rewritten = true);
+        }
     }
 
     fn add_difference(&mut self, pool: PoolId, chunk: &ComparedChunk) {

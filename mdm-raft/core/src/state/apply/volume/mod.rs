@@ -86,6 +86,7 @@ impl feature::Volumes {
             data: VolumeData::Presumed,
             wrapped_key,
             frozen: false,
+            is_rewritten: false,
             snapshot_of: None,
             barrier: None,
             created_by_barrier: None,

@@ -6,7 +6,7 @@ pub(super) mod content_checks;
 pub(super) mod scrub;
 pub(super) mod slow_disks;
 pub(super) mod verdicts;
-mod verification;
+pub(super) mod verification;
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 

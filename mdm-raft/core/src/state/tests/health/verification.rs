@@ -56,6 +56,13 @@ fn record(comparisons: impl IntoIterator<Item = Comparison>) -> Body {
     Body::RecordComparisons(proto::RecordComparisons { comparisons: comparisons.into_iter().collect() })
 }
 
+/// Finds that the replicas of volume 1 differ, and then that they are equal.
+pub(crate) fn rewrite_replicas(world: &mut World) {
+    for differs in [true, false] {
+        world.ok(record([compared(world, 0, differs)]));
+    }
+}
+
 fn verify_all(world: &mut World) {
     world.ok(record((0..8).map(|index| whole(round(world, index)))));
 }

@@ -7,6 +7,7 @@ use crate::{
         JobWait,
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_BACKUP_JOBS_PER_VOLUME},
         tests::{
+            health::{content_checks, verification::rewrite_replicas},
             snapshot::{
                 barrier::{abandon, take_snapshots},
                 lifecycle::clone,
@@ -40,6 +41,22 @@ fn each_backup_builds_on_the_previous_one_and_one_snapshot_is_kept() {
     assert_eq!(base(&succeed(&mut world, full)), None);
     world.ok(delete(proto::Object::Volume, "x"));
     assert_eq!((internal_volumes(&world).len(), world.state.backups().all_volume_backups().count()), (1, 1));
+}
+
+#[test]
+fn no_backup_builds_on_one_that_may_have_read_a_replica_which_was_overwritten() {
+    let mut world = cluster();
+    world.ok(content_checks::begin());
+    back_up(&mut world, &["v", "w"]);
+    rewrite_replicas(&mut world);
+    let running = start(&mut world, backup(&["v", "w"]));
+    assign(&mut world);
+    rewrite_replicas(&mut world);
+    let second = succeed(&mut world, running);
+    assert!(base(&second).is_none() && second.volumes[1].base.is_some());
+    let third = back_up(&mut world, &["v"]);
+    assert_eq!(base(&third), None);
+    assert_eq!(base(&back_up(&mut world, &["v"])), Some(&third.backup));
 }
 
 #[test]
