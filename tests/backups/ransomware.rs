@@ -11,7 +11,7 @@ use pflex_proto::pb::{BackupLocation, BackupSecrets};
 
 use super::{
     helpers::{back_up, failure, run_job},
-    volume_model::{Model, noise},
+    volume_model::{Model, sample},
 };
 use crate::kit::{
     Cluster,
@@ -31,11 +31,11 @@ fn locked_backups_outlive_their_deletion_and_restore_as_of_a_time() {
     let (s3, cluster) = (S3Server::with_object_lock(), Cluster::start_with("--mdm 1 --sds 2 --sdc 1"));
     cluster.expect(0, &format!("backup target add now {}", s3.location("prod")));
     let mut db = Model::create(&cluster, "db", 4 * MIB, "");
-    db.write(&cluster, 0, &noise(1, 2 * MIB));
+    db.write(&cluster, 0, &sample(1, 2 * MIB));
     back_up(&cluster, "db", "now");
     cluster.expect(0, "backup target set now --lock-days 2");
     eventually("the older backup is locked too", || s3.list("prod/locks/").pop());
-    db.write(&cluster, 2 * MIB, &noise(2, MIB));
+    db.write(&cluster, 2 * MIB, &sample(2, MIB));
     back_up(&cluster, "db", "now");
 
     let mut keys: Vec<_> = s3.list("prod/").into_iter().map(|(key, _)| key).collect();

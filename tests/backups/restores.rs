@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{
     helpers::{back_up, run_job, text},
-    volume_model::{Model, noise},
+    volume_model::{Model, sample},
 };
 use crate::kit::{
     Cluster,
@@ -15,7 +15,7 @@ fn start(dir: &tempfile::TempDir) -> (Cluster, Model) {
     let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     cluster.expect(0, &format!("backup target add nas {}", dir.path().display()));
     let mut db = Model::create(&cluster, "db", 8 * MIB, "");
-    db.write(&cluster, 0, &noise(1, 4 * MIB));
+    db.write(&cluster, 0, &sample(1, 4 * MIB));
     (cluster, db)
 }
 
@@ -26,7 +26,7 @@ fn a_restore_in_place_keeps_a_safety_snapshot_and_later_backups_see_it() {
     cluster.expect(0, "label set volume db team=shop");
     let (old, first) = (db.clone(), back_up(&cluster, "db", "nas"));
     db.resize(&cluster, 12 * MIB);
-    db.write(&cluster, 3 * MIB, &noise(2, 7 * MIB));
+    db.write(&cluster, 3 * MIB, &sample(2, 7 * MIB));
     back_up(&cluster, "db", "nas");
 
     let restore = format!("restore {} --in-place", text(&first, "id"));

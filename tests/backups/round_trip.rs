@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::{
     backups::{
         helpers::{back_up, failure, run_job, text, wait_for_cleanup},
-        volume_model::{Model, noise},
+        volume_model::{Model, sample},
     },
     kit::{
         Cluster,
@@ -25,9 +25,9 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     cluster.expect(0, &add_target);
     let mut db = Model::create(&cluster, "db", 48 * MIB, "");
     let mut wal = Model::create(&cluster, "wal", 8 * MIB + BLOCK, "--token-mode per-io");
-    db.write(&cluster, 3 * BLOCK, &noise(1, 20 * MIB));
+    db.write(&cluster, 3 * BLOCK, &sample(1, 20 * MIB));
     db.write(&cluster, 40 * MIB, &b"compressible    ".repeat(4 * MIB as usize / 16));
-    wal.write(&cluster, 7 * MIB, &noise(2, MIB + BLOCK));
+    wal.write(&cluster, 7 * MIB, &sample(2, MIB + BLOCK));
     let full = back_up(&cluster, "db wal", "offsite");
     assert_eq!(number(&full, "read_bytes"), 25 * MIB + BLOCK, "holes are not read: {full}");
     assert!(number(&full, "stored_bytes") < 22 * MIB && !is_incremental(&full), "{full}");
@@ -35,10 +35,10 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     db.assert_is(&cluster, "db-copy");
     assert!(failure(&cluster, "backup restore latest --wait").contains("in use"), "nothing is overwritten");
 
-    db.write(&cluster, 5 * MIB, &noise(3, 2 * BLOCK));
+    db.write(&cluster, 5 * MIB, &sample(3, 2 * BLOCK));
     db.write(&cluster, 30 * MIB + 100, b"less than a block");
     db.trim(&cluster, 8 * MIB + BLOCK, 3 * BLOCK);
-    wal.write(&cluster, 0, &noise(4, BLOCK));
+    wal.write(&cluster, 0, &sample(4, BLOCK));
     let changed = back_up(&cluster, "db wal", "offsite");
     assert!(is_incremental(&changed) && number(&changed, "read_bytes") <= 4 * MIB, "only changes are read: {changed}");
     let (changed_db, changed_wal) = (db.clone(), wal.clone());
@@ -46,7 +46,7 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     // What a shrink has discarded must not come back from the base when the volume grows again.
     db.resize(&cluster, 16 * MIB + BLOCK);
     db.resize(&cluster, 64 * MIB);
-    db.write(&cluster, 63 * MIB, &noise(5, MIB));
+    db.write(&cluster, 63 * MIB, &sample(5, MIB));
     wal.resize(&cluster, 7 * MIB + BLOCK);
     let resized = back_up(&cluster, "db wal", "offsite");
     assert!(is_incremental(&resized), "{resized}");
@@ -95,7 +95,7 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
 
 #[test]
 fn the_comparison_finds_a_flipped_bit_and_a_wrong_size() {
-    let model = Model { name: "db", content: noise(1, MIB) };
+    let model = Model { name: "db", content: sample(1, MIB) };
     let mut actual = model.content.clone();
     assert_eq!(model.difference(&actual), None);
     assert!(model.difference(&actual[..4096]).is_some());

@@ -108,16 +108,12 @@ fn compression_shrinks_text_and_costs_nothing_for_noise() {
     // Noise comes first. Its size is exact, whereas the figure for text may still lack the report of a server.
     for (compression, name) in [("lz4", "noise-l"), ("zstd", "noise-z")] {
         set_compression(compression);
-        models.push(dense_volume(&cluster, name, 2, ""));
+        models.push(volume_with(&cluster, name, &noise(1, 2 * MIB), ""));
         expect_growth(name, 3 * MIB..=3 * MIB);
     }
     for (compression, name) in [("lz4", "text-l"), ("zstd", "text-z")] {
         set_compression(compression);
-        let mut model = Model::create(&cluster, name, 2 * MIB, "");
-        let data = text(2 * MIB);
-        model.write(&cluster, 0, &data[..MIB as usize]);
-        write_in_parts(&cluster, &mut model, MIB, &data[MIB as usize..]);
-        models.push(model);
+        models.push(volume_with(&cluster, name, &text(2 * MIB), ""));
         expect_growth(name, 1..=MIB);
     }
 

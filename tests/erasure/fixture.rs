@@ -16,7 +16,7 @@ use crate::kit::{
     Cluster, Daemon,
     io::{MIB, TIMEOUT, disk_of, eventually, number},
     stderr,
-    volume_model::{Model, noise},
+    volume_model::{Model, sample},
 };
 
 /// A write that is replicated first, and large enough to be worth a seal in every scheme.
@@ -204,11 +204,15 @@ pub(super) fn write_in_parts(cluster: &Cluster, model: &mut Model, offset: u64, 
     model.content[offset as usize..][..data.len()].copy_from_slice(data);
 }
 
-/// Creates a volume full of noise: half in whole chunks, and half in smaller writes.
+/// Creates a volume full of data: half in whole chunks, and half in smaller writes.
 pub(super) fn dense_volume(cluster: &Cluster, name: &'static str, chunks: u64, flags: &str) -> Model {
-    let mut model = Model::create(cluster, name, chunks * MIB, flags);
-    let data = noise(name.bytes().map(u64::from).sum(), chunks * MIB);
-    let (whole, parts) = data.split_at((chunks / 2 * MIB) as usize);
+    volume_with(cluster, name, &sample(name.bytes().map(u64::from).sum(), chunks * MIB), flags)
+}
+
+/// Like [`dense_volume`], with this content.
+pub(super) fn volume_with(cluster: &Cluster, name: &'static str, data: &[u8], flags: &str) -> Model {
+    let mut model = Model::create(cluster, name, data.len() as u64, flags);
+    let (whole, parts) = data.split_at(data.len() / MIB as usize / 2 * MIB as usize);
     model.write(cluster, 0, whole);
     write_in_parts(cluster, &mut model, whole.len() as u64, parts);
     model
@@ -226,7 +230,7 @@ pub(super) fn sealed_volume(cluster: &Cluster, chunks: u64) -> Model {
 pub(super) fn touch_every_chunk(cluster: &Cluster, model: &mut Model, seed: u64) {
     for chunk in 0..model.content.len() as u64 / MIB {
         let offset = chunk * MIB + (seed + chunk) % (MIB / PIECE) * PIECE;
-        write_in_parts(cluster, model, offset, &noise(seed * 1_000 + chunk, PIECE));
+        write_in_parts(cluster, model, offset, &sample(seed * 1_000 + chunk, PIECE));
     }
 }
 
@@ -241,7 +245,7 @@ pub(super) fn under_writes<T>(cluster: &Cluster, model: &mut Model, what: impl F
             let (mut random, mut read) = (StdRng::seed_from_u64(content[0].into()), vec![0; PIECE as usize]);
             loop {
                 let [to, from] = [(); 2].map(|()| random.random_range(0..content.len() as u64 / PIECE) * PIECE);
-                let data = noise(random.random(), PIECE);
+                let data = sample(random.random(), PIECE);
                 disk.write(to, &data, false).unwrap_or_else(|error| panic!("write at {to}: {error}"));
                 content[to as usize..][..data.len()].copy_from_slice(&data);
                 disk.read(from, &mut read).unwrap_or_else(|error| panic!("read at {from}: {error}"));

@@ -13,7 +13,7 @@ use crate::{
     kit::{
         Cluster,
         io::{EXPIRED, MIB, TIMEOUT, wait_for_grace},
-        volume_model::{Model, noise},
+        volume_model::{Model, sample},
     },
     library::write_config,
     nvme::fabric::{Fabric, retrying},
@@ -37,7 +37,7 @@ fn nvme_and_the_library_outlive_the_mdms() {
     let (volume, mut path) = (client.open::<()>("demo").unwrap(), fabric.connect(1));
     // Each step changes sealed data, and writes to a new chunk.
     let mut step = |chunk: u64| {
-        let data = noise(chunk, 2 * PIECE);
+        let data = sample(chunk, 2 * PIECE);
         for offset in [512, chunk * MIB] {
             retrying(|| path.io.write(1, offset, &data));
             assert!(retrying(|| path.io.read(1, offset, data.len())) == data);
@@ -60,12 +60,12 @@ fn nvme_and_the_library_outlive_the_mdms() {
 
 /// Leaves 2 MiB of coded data.
 fn use_nvme(fabric: &Fabric) {
-    let (mut path, mut content) = (fabric.connect(1), noise(1, 2 * MIB));
+    let (mut path, mut content) = (fabric.connect(1), sample(1, 2 * MIB));
     for (at, chunk) in [0, MIB].into_iter().zip(content.chunks(MIB as usize)) {
         retrying(|| path.io.write(1, at, chunk));
     }
     wait_until_sealed(&fabric.cluster, "default", 2 * MIB..=2 * MIB);
-    let changed = noise(2, PIECE);
+    let changed = sample(2, PIECE);
     retrying(|| path.io.write(1, 512, &changed));
     content[512..][..changed.len()].copy_from_slice(&changed);
     for (at, chunk) in [0, MIB].into_iter().zip(content.chunks(MIB as usize)) {
@@ -80,7 +80,7 @@ fn use_library(cluster: &Cluster) {
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume map linked app");
     let client = Client::start(&write_config(cluster)).unwrap().wait(Some(TIMEOUT)).unwrap();
-    let (volume, changed) = (client.open::<()>("linked").unwrap(), noise(3, 2 * PIECE));
+    let (volume, changed) = (client.open::<()>("linked").unwrap(), sample(3, 2 * PIECE));
     volume.execute(Request::Write(ByteOffset(MIB - PIECE), changed.clone().into(), Durability::Stable)).unwrap();
     model.content[(MIB - PIECE) as usize..][..changed.len()].copy_from_slice(&changed);
     let read = volume.execute(Request::Read(ByteRange::new(0, 2 * MIB))).unwrap();
@@ -95,7 +95,7 @@ async fn use_csi(cluster: &Cluster) {
     driver.publish(&id, "sdc1", Mode::SingleNodeWriter).await.unwrap();
     drop(open(cluster, "claim"));
     let mut claim = Model { name: "claim", content: vec![0; 8 * MIB as usize] };
-    write_in_parts(cluster, &mut claim, MIB, &noise(4, 2 * MIB));
+    write_in_parts(cluster, &mut claim, MIB, &sample(4, 2 * MIB));
     wait_until_sealed(cluster, "default", 6 * MIB..=6 * MIB);
     let condition = driver.status(&id).await.unwrap().volume_condition.unwrap();
     assert!(!condition.abnormal, "{condition:?}");

@@ -4,7 +4,7 @@ use super::fixture::*;
 use crate::kit::{
     io::{BLOCK, MIB, number},
     sites::{expect_replicated, pair},
-    volume_model::noise,
+    volume_model::sample,
 };
 
 #[test]
@@ -19,7 +19,7 @@ fn sealed_data_is_backed_up_restored_and_replicated() {
     assert_eq!(back_up()["read_bytes"], 4 * MIB, "no coded block passes for a hole");
 
     // The difference between two layers is in stripes too.
-    write_in_parts(&a, &mut db, MIB, &noise(1, PIECE));
+    write_in_parts(&a, &mut db, MIB, &sample(1, PIECE));
     db.trim(&a, 2 * MIB + BLOCK, 3 * BLOCK);
     wait_until_sealed(&a, "default", 4 * MIB + PIECE..=4 * MIB + PIECE);
     let incremental = back_up();

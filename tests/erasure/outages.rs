@@ -7,7 +7,7 @@ use pflex_jepsen::nbd::NbdClient;
 use super::fixture::*;
 use crate::kit::{
     io::{MIB, eventually},
-    volume_model::noise,
+    volume_model::sample,
 };
 
 const CHUNKS: u64 = 8;
@@ -22,13 +22,13 @@ fn io_goes_on_without_a_server_which_then_catches_up() {
     assert!(!status.contains("survives 1 more"), "{status}");
 
     // Whole chunks, pieces, and edges that must be decoded.
-    db.write(&cluster, 0, &noise(1, 3 * MIB));
+    db.write(&cluster, 0, &sample(1, 3 * MIB));
     touch_every_chunk(&cluster, &mut db, 1);
     for chunk in 0..CHUNKS {
-        db.write(&cluster, chunk * MIB + MIB / 2 - PIECE - 1, &noise(chunk, 2 * PIECE + 2));
+        db.write(&cluster, chunk * MIB + MIB / 2 - PIECE - 1, &sample(chunk, 2 * PIECE + 2));
     }
     db.resize(&cluster, (CHUNKS + 1) * MIB);
-    db.write(&cluster, CHUNKS * MIB, &noise(2, MIB));
+    db.write(&cluster, CHUNKS * MIB, &sample(2, MIB));
     verify(&cluster, &db);
 
     cluster.revive("sds1");

@@ -4,7 +4,7 @@ use super::fixture::*;
 use crate::kit::{
     io::{BLOCK, MIB, number},
     sites::{secret_file, unmap},
-    volume_model::{Model, noise},
+    volume_model::{Model, sample},
 };
 
 #[test]
@@ -14,9 +14,9 @@ fn snapshots_clones_trims_resizing_and_encryption_work_on_stripes() {
 
     // The edges of these writes are read from stripes.
     db.write(&cluster, MIB + 100, b"less than a block");
-    db.write(&cluster, 2 * MIB - 300, &noise(1, 600));
+    db.write(&cluster, 2 * MIB - 300, &sample(1, 600));
     verify(&cluster, &db);
-    db.write(&cluster, 2 * MIB - 100_001, &noise(2, 200_003));
+    db.write(&cluster, 2 * MIB - 100_001, &sample(2, 200_003));
     verify(&cluster, &db);
 
     cluster.expect(0, "snapshot create db@a");
@@ -50,13 +50,13 @@ fn snapshots_clones_trims_resizing_and_encryption_work_on_stripes() {
     db.resize(&cluster, 5 * MIB + PIECE);
     db.resize(&cluster, 10 * MIB);
     verify(&cluster, &db);
-    db.write(&cluster, 9 * MIB, &noise(3, MIB));
+    db.write(&cluster, 9 * MIB, &sample(3, MIB));
 
     let key = secret_file(&cluster, "key", &"5a".repeat(32));
     cluster.configure_client(Some(&format!("volume_key_file = {key:?}")));
     let mut payroll = dense_volume(&cluster, "payroll", 2, &format!("--key-file {key}"));
     wait_until_sealed(&cluster, "default", 16 * MIB + PIECE..=16 * MIB + PIECE);
-    payroll.write(&cluster, 512, &noise(4, 512));
+    payroll.write(&cluster, 512, &sample(4, 512));
     [&db, &copy, &payroll].into_iter().for_each(|model| verify(&cluster, model));
     lose(&cluster, "default", &["sds1"], Some(0));
     [&db, &copy, &payroll].into_iter().for_each(|model| verify(&cluster, model));

@@ -99,7 +99,8 @@ fn a_generated_fault_of_links_costs_no_more_than_switching_hosts_off() {
     nemeses.retain(|kind| kind.name == "links" && can_run(kind.name, kind.unavailable));
     let Some(nemesis) = nemeses.pop() else { return };
     // Without a plan, a client would wait for as long as the fault lasts.
-    let parameters = chaos::Parameters { audit: false, liveness: false, stall_limit: STEP_TIMEOUT, sdcs: 3, ..Default::default() };
+    let parameters =
+        chaos::Parameters { audit: false, liveness: false, stall_limit: STEP_TIMEOUT, sdcs: 3, ..Default::default() };
     let options = Options { workloads: Vec::new(), nemeses: vec![nemesis], seed: 1, parameters, ..options(&scratch) };
     let verdict = run(&options);
     assert_eq!(verdict.problems(), Vec::<String>::new());

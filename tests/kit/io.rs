@@ -6,6 +6,7 @@ use std::{
 };
 
 use pflex_jepsen::nbd::NbdClient;
+use pflex_testing::blocks;
 use serde_json::Value;
 
 use super::{Cluster, stderr};
@@ -29,8 +30,9 @@ pub(crate) fn disk_of(cluster: &Cluster, volume: &str) -> NbdClient {
     NbdClient::open(cluster.at(8005), volume, TIMEOUT).expect("the volume is exported")
 }
 
+/// Returns a block that differs for each `stamp`, and is zeros for 0.
 pub(crate) fn block(stamp: u64) -> Vec<u8> {
-    stamp.to_le_bytes().repeat(BLOCK as usize / 8)
+    if stamp == 0 { vec![0; BLOCK as usize] } else { blocks::labelled([stamp, 0, 0, 0]).to_vec() }
 }
 
 pub(crate) fn expect_block(disk: &mut NbdClient, offset: u64, stamp: u64) {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use pflex_testing::blocks;
 use serde_json::Value;
 
 use super::{
@@ -50,12 +50,11 @@ pub(crate) fn unmap(cluster: &Cluster, volume: &str) {
     cluster.expect(0, &format!("volume unmap {volume} sdc1 --yes"));
 }
 
-/// Writes incompressible data to a mapped volume.
+/// Writes data to a mapped volume.
 pub(crate) fn write(cluster: &Cluster, volume: &str, offset: u64, length: u64, seed: u64) {
-    let (mut disk, mut random) = (disk_of(cluster, volume), StdRng::seed_from_u64(seed));
+    let mut disk = disk_of(cluster, volume);
     for at in (0..length).step_by(MIB as usize) {
-        let mut data = vec![0; MIB.min(length - at) as usize];
-        random.fill_bytes(&mut data);
+        let data = blocks::data(seed << 32 | (at / MIB), MIB.min(length - at) as usize);
         disk.write(offset + at, &data, false).unwrap();
     }
 }

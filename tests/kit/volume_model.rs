@@ -1,7 +1,7 @@
 //! The content that a volume should have, kept beside the real one.
 
 use pflex_jepsen::nbd::NbdClient;
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use pflex_testing::blocks;
 
 use super::{
     Cluster,
@@ -58,11 +58,14 @@ impl Model {
     }
 }
 
+/// Returns data as applications write it.
+pub(crate) fn sample(seed: u64, length: u64) -> Vec<u8> {
+    blocks::data(seed, length as usize)
+}
+
 /// Returns incompressible data.
 pub(crate) fn noise(seed: u64, length: u64) -> Vec<u8> {
-    let mut data = vec![0; length as usize];
-    StdRng::seed_from_u64(seed).fill_bytes(&mut data);
-    data
+    blocks::noise(seed, length as usize)
 }
 
 fn read_all(mut disk: NbdClient) -> Vec<u8> {

@@ -17,12 +17,19 @@ use rustix::process::Signal;
 
 use crate::kit::{
     Cluster,
-    io::{MIB, block, disk_of, eventually, expect_block},
+    io::{BLOCK, MIB, disk_of, eventually},
     stderr,
 };
 
 /// The number of chunks that `submit_writes` in the C test program writes.
 const DEPTH: u64 = 32;
+
+/// Whether a chunk begins with the block that the C test program makes of `stamp`.
+fn has_stamp(disk: &mut pflex_jepsen::nbd::NbdClient, chunk: u64, stamp: u64) -> bool {
+    let mut read = vec![0; BLOCK as usize];
+    disk.read(chunk * MIB, &mut read).unwrap();
+    read == stamp.to_le_bytes().repeat(BLOCK as usize / size_of::<u64>())
+}
 
 #[test]
 fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_server() {
@@ -37,9 +44,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
     let mut wait_for_stamps = |first| {
         for chunk in 0..DEPTH {
             eventually("a write arrives although the application makes no call", || {
-                let mut read = block(0);
-                disk.read(chunk * MIB, &mut read).unwrap();
-                (read == block(first + chunk)).then_some(())
+                has_stamp(&mut disk, chunk, first + chunk).then_some(())
             });
         }
     };
@@ -67,7 +72,7 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
         });
     });
     app.expect_success();
-    (0..DEPTH).for_each(|chunk| expect_block(&mut disk, chunk * MIB, 400 + chunk));
+    assert!((0..DEPTH).all(|chunk| has_stamp(&mut disk, chunk, 400 + chunk)));
 
     cluster.kill("mdm1");
     fs::remove_dir_all(cluster.dir().join("app")).unwrap();

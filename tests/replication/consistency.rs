@@ -21,7 +21,7 @@ fn place(n: u64) -> (usize, u64) {
 
 /// Returns `n` if the volumes contain exactly the first `n` writes.
 fn prefix_length(volumes: &[Vec<u8>; 2]) -> Option<u64> {
-    let stamp = |block: &[u8]| u64::from_le_bytes(block[..8].try_into().unwrap());
+    let stamp = |block: &[u8]| pflex_testing::blocks::label_of(block.try_into().unwrap())[0];
     let newest = volumes.iter().flat_map(|volume| volume.chunks(BLOCK as usize).map(stamp)).max()?;
     let mut expected = [0, 1].map(|_| vec![0; (SIZE_MIB * MIB) as usize]);
     for n in newest.saturating_sub(2 * BLOCKS).max(1)..=newest {

@@ -3,7 +3,10 @@
 use rustix::process::Signal;
 
 use crate::{
-    kit::io::{MIB, block, disk_of, number, wait_for_json},
+    kit::{
+        io::{MIB, block, disk_of, number, wait_for_json},
+        volume_model::noise,
+    },
     replication::sites::*,
 };
 
@@ -17,7 +20,9 @@ fn an_interrupted_transfer_resumes_and_stays_invisible_until_it_is_complete() {
     a.expect(0, "replication pause shop");
     wait_for(&a, |row| row["state"] == "paused");
     wait_for(&b, |row| has_problem(row, "the primary has paused"));
-    write(&a, "db", 0, SIZE, 1);
+    // The limit counts compressed bytes.
+    let mut disk = disk_of(&a, "db");
+    (0..SIZE / MIB).for_each(|chunk| disk.write(chunk * MIB, &noise(chunk, MIB), false).unwrap());
     a.expect(0, "replication resume shop");
     wait_for(&a, |row| number(&row["progress"], "done_bytes") >= 3 * MIB);
 

@@ -129,7 +129,7 @@ impl Client {
 }
 
 fn pattern(length: usize, salt: u8) -> Vec<u8> {
-    (0..length).map(|i| (i % 241) as u8 ^ salt).collect()
+    pflex_testing::blocks::data(salt.into(), length)
 }
 
 #[tokio::test]

@@ -31,7 +31,7 @@ fn point(id: u64, sizes: &[u64]) -> RecoveryPoint {
 }
 
 fn pattern(length: u64, seed: u64) -> Bytes {
-    (0..length).map(|at| ((at / 509 + seed) % 255 + 1) as u8).collect()
+    pflex_testing::blocks::data(seed, length as usize).into()
 }
 
 /// Sends the last of `points`, checks the standby's copy, and returns the bytes of volume data sent.
