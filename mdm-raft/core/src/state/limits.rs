@@ -109,6 +109,8 @@ pub const MAX_REPORTED_PGS: usize = 1_024;
 pub const MAX_REPORTED_VOLUMES: usize = 16_384;
 /// PGs that devices report after a restore but the backup lacks, because their pools were created later.
 pub const MAX_UNKNOWN_PGS: usize = 65_536;
+/// Volume trees that devices report after a restore. Every volume may have one, and deleted ones count too.
+pub const MAX_REPORTED_TREES: usize = 2 * MAX_VOLUMES;
 /// Maximum number of 512 KiB parts in which a server uploads its stored cluster map after a restore: twice the map of a
 /// cluster with the most volumes.
 pub const MAX_CATALOG_PARTS: usize = 512;

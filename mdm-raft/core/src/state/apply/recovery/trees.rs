@@ -20,7 +20,7 @@ use crate::{
         State,
         apply::{CommandRejection, validate},
         feature,
-        limits::{MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES, MAX_UNKNOWN_PGS},
+        limits::{MAX_REPORTED_TREES, MAX_SNAPSHOT_NAME_BYTES, MAX_TREE_VOLUMES},
         model::{
             BarrierId, Mapping, Minute, PolicyId, Pool, Protection, ReportedTree, Tick, Volume, VolumeData, VolumeTree,
         },
@@ -53,8 +53,8 @@ impl feature::Recovery {
             known.retain(|known| dormant.contains(&known.tree.pool));
         }
         let new = known.iter().filter(|known| !self.reported_trees.contains(known.tree.id)).count();
-        if self.reported_trees.len() + new > MAX_UNKNOWN_PGS {
-            return Err(validate::limit(object, MAX_UNKNOWN_PGS, "reported volume trees"));
+        if self.reported_trees.len() + new > MAX_REPORTED_TREES {
+            return Err(validate::limit(object, MAX_REPORTED_TREES, "reported volume trees"));
         }
         Ok(known)
     }

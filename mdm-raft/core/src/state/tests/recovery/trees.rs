@@ -173,6 +173,19 @@ fn invalid_trees_are_rejected() {
 }
 
 #[test]
+fn a_restore_accepts_the_trees_of_70_000_volumes() {
+    let (before, backup) = backup_then_changes();
+    let mut world = restored(&backup);
+    let layers = pflex_proto::layer_tree::Tree::new();
+    let known = |id: u64| {
+        let tree = layers.to_message(id.into(), 1.into(), before.state.revision());
+        pb::KnownTree { tree: Some(tree), volumes: Vec::new() }.encode_to_vec()
+    };
+    let Body::ReportGroups(pg_report) = report(&world, &before.state, 1, 101, 2) else { unreachable!() };
+    world.ok(Body::ReportGroups(proto::ReportGroups { trees: (1..=70_000).map(known).collect(), ..pg_report }));
+}
+
+#[test]
 fn a_server_that_missed_a_deletion_does_not_bring_the_tree_back() {
     let (mut before, backup) = backup_then_changes();
     let missed = persisted_trees(&before.state);
