@@ -65,7 +65,7 @@ pub fn data(seed: u64, length: usize) -> Vec<u8> {
     for position in (0..).take(length.div_ceil(BLOCK)) {
         let hash = mix(mix(seed) ^ position);
         let recurs = position > 0 && hash.is_multiple_of(4);
-        bytes.extend(if recurs { recurring(hash >> 8) } else { labelled([seed, position, 1, 0]) });
+        bytes.extend_from_slice(&if recurs { recurring(hash >> 8) } else { labelled([seed, position, 1, 0]) });
     }
     bytes.truncate(length);
     // A part of a block would lose its label.
