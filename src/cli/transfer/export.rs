@@ -95,7 +95,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         None => None,
     };
     if let Some(base) = base.as_ref().filter(|base| base.is_rewritten) {
-        let what = format!("replicas of {} differed and were made equal, so its earlier export may differ", base.name);
+        let what = format!("a choice of replica or a data loss may have changed {} since its export", base.name);
         return Err(Failure::new(Exit::Conflict, what).remedy("export a new snapshot without --since"));
     }
     let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());

@@ -161,7 +161,7 @@ features! {
         owns: Health in health, HeartbeatLog in heartbeats, ClusterMetrics in metrics;
         updates: Device, Pool, Sds;
         shares: ConfigRow;
-        calls: pgs_mut: Pgs;
+        calls: pgs_mut: Pgs, verification_mut: Verification;
     }
     /// The hosts that daemons run on, which the API calls nodes.
     Hosts: hosts, hosts_mut {

@@ -1,5 +1,7 @@
 //! Known data losses. Each stays in the state, and so is a finding, until an administrator acknowledges it.
 
+use std::collections::BTreeSet;
+
 use crate::{
     command::{LOSSES_VERSION, proto},
     state::{
@@ -32,6 +34,9 @@ impl feature::Health {
         if !self.tracks_losses() || volumes.is_empty() {
             return;
         }
+        let trees = volumes.iter().filter_map(|name| Some(self.volume_by_name(name)?.vtree));
+        let trees: BTreeSet<_> = trees.collect();
+        trees.into_iter().for_each(|vtree| self.verification_mut().mark_rewritten(vtree));
         let mut losses = self.data_losses().to_vec();
         let before = losses.iter().position(|loss| loss.cause() == cause).map(|at| losses.remove(at));
         let new = || DataLoss { cause: cause.into(), since_log_ms: self.log_time().get(), ..DataLoss::default() };

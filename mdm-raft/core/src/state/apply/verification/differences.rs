@@ -58,8 +58,11 @@ impl feature::Verification {
         done(0_u64)
     }
 
-    /// Any snapshot of the tree may have been read from the replica that was overwritten.
-    fn mark_rewritten(&mut self, vtree: VtreeId) {
+    /// Records that the tree's snapshots may have changed without a write. MDMs from before content checks would not.
+    pub(in crate::state::apply) fn mark_rewritten(&mut self, vtree: VtreeId) {
+        if !self.has_content_checks() {
+            return;
+        }
         let is_unmarked_snapshot = |volume: &&Volume| volume.frozen && !volume.is_standby() && !volume.is_rewritten;
         let snapshots = self.snapshots().volumes_of_tree(vtree).filter(is_unmarked_snapshot);
         for id in snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>() {

@@ -8,11 +8,12 @@ use crate::{
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_BACKUP_JOBS_PER_VOLUME},
         tests::{
             health::{content_checks, verification::rewrite_replicas},
+            pg::forced_promotion::{freeze, promote},
             snapshot::{
                 barrier::{abandon, take_snapshots},
                 lifecycle::clone,
             },
-            testing::world::delete,
+            testing::world::{delete, lost, returned},
             topology::rename,
             volume::moves,
         },
@@ -57,6 +58,19 @@ fn no_backup_builds_on_one_that_may_have_read_a_replica_which_was_overwritten() 
     let third = back_up(&mut world, &["v"]);
     assert_eq!(base(&third), None);
     assert_eq!(base(&back_up(&mut world, &["v"])), Some(&third.backup));
+}
+
+#[test]
+fn no_backup_builds_on_one_from_before_a_data_loss() {
+    let mut world = cluster();
+    world.ok(content_checks::begin());
+    back_up(&mut world, &["v"]);
+    let pg = world.pg_between(1, 2);
+    for body in [lost(2, 2), lost(1, 1), returned(2, 2, 1), freeze(pg, 2)] {
+        world.ok(body);
+    }
+    world.ok(promote(&world, pg, 2));
+    assert_eq!(base(&back_up(&mut world, &["v"])), None);
 }
 
 #[test]
