@@ -60,11 +60,6 @@ impl Checksum {
         Verifier::default().matches(self, block)
     }
 
-    /// Whether a block of zeros matches. Other blocks do too, so only `false` proves anything.
-    pub fn may_be_zeros(self) -> bool {
-        self.0 == ChecksumKind::Xxh3.of_zeros().0 || self.0 == ChecksumKind::Crc32c.of_zeros().0
-    }
-
     /// Encodes the checksum, to store or send it.
     #[inline]
     pub const fn to_le_bytes(self) -> [u8; 4] {
@@ -211,8 +206,8 @@ mod tests {
         assert!(Crc32c.of(&one).matches(&two));
         assert!(!Xxh3.of(&one).matches(&two));
         let parity: Vec<u8> = one.iter().zip(&two).map(|(a, b)| a ^ b).collect();
-        assert!(Crc32c.of(&parity).may_be_zeros());
-        assert!(!Xxh3.of(&parity).may_be_zeros());
+        assert!(Crc32c.of(&parity).matches(&[0; BLOCK_BYTES]));
+        assert!(!Xxh3.of(&parity).matches(&[0; BLOCK_BYTES]));
     }
 
     #[test]
