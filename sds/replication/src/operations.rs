@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use pflex_proto::ids::{ChunkId, OperationId, Version};
+use pflex_proto::ids::{ChunkId, OperationId, Sequence, Version};
 
 use super::{
     limits::{MAX_CLIENTS_PER_PG, MAX_OPERATIONS_PER_CLIENT, MAX_OPERATIONS_PER_PG},
@@ -110,10 +110,11 @@ impl OperationTable {
         self.insert(&snapshot.entries);
     }
 
-    /// Keeps only the write deduplication records of the chunks for which `is_kept` is true.
-    pub(super) fn retain_chunks(&mut self, is_kept: impl Fn(ChunkId) -> bool) {
+    /// Keeps what a child PG inherits: the operations on its own chunks, and all up to `committed`. One of those may name
+    /// the chunk from which its volume has moved (layer rule L17). A later one could be undone in the other child alone.
+    pub(super) fn retain_inherited(&mut self, committed: Sequence, is_own: impl Fn(ChunkId) -> bool) {
         for known in self.clients.values_mut() {
-            known.executed.retain(|_, (_, chunk)| is_kept(*chunk));
+            known.executed.retain(|_, (version, chunk)| version.sequence <= committed || is_own(*chunk));
         }
         self.executed = self.clients.values().map(|known| known.executed.len()).sum();
     }
@@ -175,6 +176,15 @@ mod tests {
         assert_eq!(table.lookup(client(volumes), OperationId(1)), Lookup::New, "a volume was deleted");
         table.replace_chunk(ChunkId::default(), &[]);
         assert_eq!(table.executed, 0);
+    }
+
+    #[test]
+    fn a_child_pg_inherits_the_committed_operations_of_other_chunks_too() {
+        let mut table = OperationTable::default();
+        let at = |sequence| Version { sequence: Sequence(sequence), ..Version::ZERO };
+        table.insert(&[5, 6].map(|id| OperationEntry { version: at(id), ..entry(client(1), id) }));
+        table.retain_inherited(Sequence(5), |_| false);
+        assert_eq!([5, 6].map(|id| table.lookup(client(1), OperationId(id))), [Lookup::Executed(at(5)), Lookup::New]);
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! The map announces the split together with a newer epoch for both PGs. The replica first leaves its role, as for any
 //! new epoch ([`Pg::pause`]). The driver then has the store partition its chunks. [`Pg::split_off`] creates the new
 //! PG's state machine, which inherits the configuration (so it waits for the same leases, S6), the watermark, the
-//! highest sequence (so none is reused, S4) and the operation records of its chunks. Both PGs then enter their new
-//! epoch, which begins with reconciliation as usual (S1).
+//! highest sequence (so none is reused, S4) and the operation records that it may need. Both PGs then enter their
+//! new epoch, which begins with reconciliation as usual (S1).
 
 use std::sync::Arc;
 
@@ -42,8 +42,8 @@ impl<D: Clone> Pg<D> {
         planted!(SplitKeepsRole => let is_paused = true);
         debug_assert!(is_paused);
         let mut operations = base.operations.clone();
-        operations.retain_chunks(&is_moved);
-        base.operations.retain_chunks(|chunk| !is_moved(chunk));
+        operations.retain_inherited(base.committed, &is_moved);
+        base.operations.retain_inherited(base.committed, |chunk| !is_moved(chunk));
         let child = ReplicaState {
             id: into,
             own: base.own,

@@ -165,6 +165,8 @@ impl Store {
     /// found, including those whose rows are still being read; 0 means that none are left. Skips unsynced chunks,
     /// because a resync is writing them. The tree's shard stacks count as its chunks.
     ///
+    /// Their operation ids stay: a volume that has moved to another tree in the same PG has no others (layer rule L17).
+    ///
     /// # Errors
     /// Only when the store is poisoned.
     pub fn trim_tree(&mut self, vtree: VtreeId, limit: usize) -> Result<usize, ApplyError> {
@@ -174,7 +176,7 @@ impl Store {
         let is_idle = |it: &ChunkSummary| matches!(it.state, ChunkState::At(_)) || self.is_damaged(it.id);
         let synced = of_tree.filter(|summary| is_idle(summary) && here(summary.pg));
         let chunks: Vec<_> = synced.take(limit).collect();
-        self.remove_without_blocking(&chunks)?;
+        self.remove_without_blocking(&chunks, true)?;
         Ok(chunks.len())
     }
 
@@ -241,14 +243,18 @@ impl Store {
         if let Some((entry, first)) = self.pgs.get_mut(&pg).zip(chunks.first()) {
             entry.drop_from = first.id;
         }
-        self.remove_without_blocking(&chunks)
+        self.remove_without_blocking(&chunks, false)
     }
 
     /// Removes those chunks that need no row or have it cached, and reads the rows of the others ahead.
-    fn remove_without_blocking(&mut self, chunks: &[ChunkSummary]) -> Result<(), ApplyError> {
+    fn remove_without_blocking(&mut self, chunks: &[ChunkSummary], keeps_ids: bool) -> Result<(), ApplyError> {
         for summary in chunks {
             if !summary.may_have_slots() || self.read_ahead(summary.id) {
-                self.remove_chunks(summary.pg, &[summary.id])?;
+                let mut record = Record::new(Kind::Remove, summary.pg, summary.id);
+                if let Some(pg) = self.pgs.get(&summary.pg).filter(|_| keeps_ids) {
+                    record.operations.entries = pg.visible.of_chunk(summary.id);
+                }
+                self.submit(record, Lane::Replication)?;
             }
         }
         Ok(())

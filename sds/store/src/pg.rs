@@ -75,9 +75,15 @@ impl Operations {
         self.entries.len() + self.low_waters.len() < before
     }
 
-    /// Keeps a PG's records of executed client operations only for chunks for which `is_kept` is true.
-    pub(super) fn retain_chunks(&mut self, is_kept: impl Fn(ChunkId) -> bool) {
-        self.entries.retain(|_, (_, chunk)| is_kept(*chunk));
+    /// Keeps what a child PG inherits: the operations on its own chunks, and all that are committed. One of those may
+    /// name the chunk from which its volume has moved (layer rule L17).
+    pub(super) fn retain_inherited(&mut self, is_own: impl Fn(ChunkId) -> bool) {
+        let watermark = self.watermark;
+        self.entries.retain(|_, (version, chunk)| version.sequence <= watermark || is_own(*chunk));
+    }
+
+    pub(super) fn of_chunk(&self, id: ChunkId) -> Vec<Operation> {
+        self.operations().filter(|operation| operation.chunk == id).collect()
     }
 
     /// Raises the PG's commit watermark. Only [`Kind::ReplaceOperations`] can lower it.
@@ -101,15 +107,13 @@ impl Operations {
         self.highest
     }
 
+    fn operations(&self) -> impl Iterator<Item = Operation> {
+        self.entries.iter().map(|(&(client, id), &(version, chunk))| Operation { client, id, version, chunk })
+    }
+
     pub(super) fn snapshot(&self) -> OperationSnapshot {
-        let entry = |(&(client, id), &(version, chunk)): (&(Client, OperationId), &(Version, ChunkId))| Operation {
-            client,
-            id,
-            version,
-            chunk,
-        };
         OperationSnapshot {
-            entries: self.entries.iter().map(entry).collect(),
+            entries: self.operations().collect(),
             low_waters: self.low_waters.iter().map(|(client, id)| (*client, *id)).collect(),
         }
     }

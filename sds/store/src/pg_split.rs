@@ -1,7 +1,8 @@
 //! PG split: reassigns a device's chunks when a pool's PG count grows (safety rule S25).
 //!
 //! With `n` PGs a chunk belongs to PG `hash & (n - 1)`, so doubling splits PG `i` into `i` and `i + n`. Both inherit
-//! the parent's watermark, highest sequence and client low-water marks, and the operation ids of their own chunks.
+//! the parent's watermark, highest sequence and client low-water marks, the operation ids of their own chunks, and
+//! all committed ones.
 //!
 //! The split is one metadata batch, committed while no change is pending and no checkpoint runs. It holds the row of
 //! every PG of the pool, the configurations of the new PGs (data without a configuration counts as a partial replica),
@@ -259,7 +260,7 @@ impl Store {
             let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
             for child in children.chain([*id]) {
                 let mut table = entry.durable.clone();
-                table.retain_chunks(|chunk| into.pg_of(child, chunk) == child);
+                table.retain_inherited(|chunk| into.pg_of(child, chunk) == child);
                 tables.insert(child, table);
             }
         }

@@ -62,7 +62,7 @@ pub(crate) enum Kind {
     MarkUnsynced = 4,
     /// Ends a chunk's resync: it is in sync, at the record's version.
     SetVersion = 5,
-    /// A journal record that removes a chunk and its client operation ids, without a tombstone.
+    /// A journal record that removes a chunk without a tombstone, and those of its operation ids that it does not list.
     Remove = 6,
     /// Replaces a PG's table of executed operations and its commit watermark. The record's version holds the highest
     /// write sequence assigned (safety rule S25).

@@ -301,6 +301,20 @@ fn a_deleted_tree_is_purged_piece_by_piece_and_its_clients_are_forgotten_for_goo
 }
 
 #[test]
+fn the_operation_ids_of_a_moved_volume_outlive_its_former_tree_and_a_restart() {
+    let (device, meta) = formatted(8);
+    let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
+    store.apply(write(pg(0), chunk(0), 1, run(0, 1, 3))).unwrap();
+    settle(&mut store);
+    assert_eq!(store.trim_tree(chunk(0).vtree, 8).unwrap(), 1);
+    settle(&mut store);
+    drop(store);
+    let (store, _) = Store::open(device, meta, CONFIG).unwrap();
+    assert_eq!(store.chunk(chunk(0)), None);
+    assert!(store.find_operation(pg(0), CLIENT, OperationId(1)).is_some());
+}
+
+#[test]
 fn tombstones_are_purged_only_on_request() {
     let (_, mut store) = opened(2);
     store.apply(write(pg(0), chunk(0), 1, run(0, 256, 3))).unwrap();

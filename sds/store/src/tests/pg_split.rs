@@ -74,6 +74,20 @@ fn a_device_that_changes_pool_and_back_keeps_the_pg_count_of_each() {
 }
 
 #[test]
+fn each_child_pg_inherits_the_committed_operation_ids() {
+    let (device, meta) = formatted(100);
+    let (mut store, _) = Store::open(device, meta, CONFIG).unwrap();
+    for (index, watermark) in [(0, 0), (1, 1)] {
+        let write = write(pg(0), chunk(index), index + 1, run(0, 1, 7));
+        store.apply(OrderedWrite { watermark: Sequence(watermark), ..write }).unwrap();
+    }
+    settle(&mut store);
+    split(&mut store, into(1, 4), 1);
+    let holders = |id| (0..4).filter(|n| store.find_operation(pg(*n), CLIENT, OperationId(id)).is_some()).count();
+    assert_eq!([1, 2].map(holders), [4, 1]);
+}
+
+#[test]
 fn an_existing_child_pg_keeps_its_state() {
     let (device, meta) = formatted(100);
     let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
