@@ -29,7 +29,9 @@ impl World {
             let worker = &mut self.nodes.all[node].worker;
             let Some((first, reply)) = query(worker, volume, since, 1 + self.step as u32 / 8 % 3) else { continue };
             let base = since.map_or([0; CELLS], |since| self.clients.content(since));
-            for (cell, expected) in base.into_iter().enumerate() {
+            // A reply says nothing of blocks beyond the size in the newest map, whose shrink may not be in force yet.
+            let size = worker.env.map.volumes[&volume].size.0;
+            for (cell, expected) in base.into_iter().enumerate().filter(|(cell, _)| offset_of(*cell) < size) {
                 let chunk = ChunkId { index: ChunkIndex(offset_of(cell) / u64::from(CHUNK_SIZE)), ..first };
                 let is_covered = chunk.index < reply.end
                     && (reply.pgs.contains(&pg_of(chunk.vtree, chunk.index, reply.pg_count))
