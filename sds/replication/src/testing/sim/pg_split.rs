@@ -141,10 +141,10 @@ impl Image {
         let mut child = self.clone();
         child.chunks.retain(|chunk, _| is_moved(*chunk));
         child.bad.retain(|(chunk, _)| is_moved(*chunk));
-        child.operations.retain_chunks(&is_moved);
+        child.operations.retain_inherited(self.watermark, &is_moved);
         self.chunks.retain(|chunk, _| !is_moved(*chunk));
         self.bad.retain(|(chunk, _)| !is_moved(*chunk));
-        self.operations.retain_chunks(|chunk| !is_moved(chunk));
+        self.operations.retain_inherited(self.watermark, |chunk| !is_moved(chunk));
         child
     }
 }

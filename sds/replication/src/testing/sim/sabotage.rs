@@ -1,5 +1,7 @@
 //! The planted bugs that act from outside the core.
 
+use pflex_proto::ids::Sequence;
+
 use crate::{
     Body, Event, ListCursor, Message, Pg, Time,
     leases::failover_wait::LeaseWaits,
@@ -39,7 +41,7 @@ impl<D: Clone> Pg<D> {
     pub(crate) fn sabotage_child(&mut self) {
         let base = &mut self.base;
         match PLANTED.get() {
-            Some(Bug::SplitForgetsOperations) => base.operations.retain_chunks(|_| false),
+            Some(Bug::SplitForgetsOperations) => base.operations.retain_inherited(Sequence(0), |_| false),
             Some(Bug::SplitForgetsOrder) => (base.last, base.floor) = (base.committed, base.committed),
             Some(Bug::SplitForgetsGrants) => (base.config, base.lease_waits) = (None, LeaseWaits::new(Time(0))),
             _ => {}
