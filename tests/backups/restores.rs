@@ -4,7 +4,7 @@ use std::fs;
 
 use super::{
     helpers::{back_up, run_job, text},
-    volume_model::{Model, sample},
+    volume_model::{Model, noise, sample},
 };
 use crate::kit::{
     Cluster,
@@ -15,7 +15,8 @@ fn start(dir: &tempfile::TempDir) -> (Cluster, Model) {
     let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     cluster.expect(0, &format!("backup target add nas {}", dir.path().display()));
     let mut db = Model::create(&cluster, "db", 8 * MIB, "");
-    db.write(&cluster, 0, &sample(1, 4 * MIB));
+    // Incompressible, so that an offset in the pack is one in the volume.
+    db.write(&cluster, 0, &noise(1, 4 * MIB));
     (cluster, db)
 }
 

@@ -8,6 +8,7 @@ use super::fixture::*;
 use crate::kit::{
     Cluster,
     io::{BLOCK, MIB, eventually, number},
+    volume_model::noise,
 };
 
 #[test]
@@ -32,7 +33,9 @@ fn a_4_2_pool_heals_after_a_loss_for_good_and_then_survives_two_more() {
 #[test]
 fn a_scrub_repairs_corrupt_shards_and_a_discarded_device_is_rebuilt() {
     let cluster = Fixture::start("--erasure 2+1", AT_ONCE);
-    let db = sealed_volume(&cluster, 8);
+    // The blocks to damage are found by their bytes, so none may recur.
+    let db = volume_with(&cluster, "db", &noise(1, 8 * MIB), "");
+    wait_until_sealed(&cluster, "default", 8 * MIB..=8 * MIB);
     // A block of a data shard, and one of parity, which no healthy read touches. P is the XOR of the data shards.
     let block = |number: u64| &db.content[(number * BLOCK) as usize..][..BLOCK as usize];
     let parity: Vec<u8> = block(256 + 5).iter().zip(block(256 + 128 + 5)).map(|(a, b)| a ^ b).collect();

@@ -8,7 +8,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use crate::{
     kit::{
         Cluster, Daemon,
-        io::{disk, eventually, expect_block, wait_for_json},
+        io::{disk, eventually, expect_block, has_finding, wait_for_json},
     },
     volumes::{
         content_model::Model,
@@ -41,6 +41,8 @@ impl Scenario {
     }
 
     fn lose_mdms(&mut self) {
+        // A mapping is acknowledged before the client and the servers have it, and until then only the MDMs know it.
+        assert_eq!(differences(&self.cluster, &self.model), [""; 0], "before the loss");
         if self.mdm.take().is_none() {
             ["mdm1", "mdm2", "mdm3"].iter().for_each(|mdm| self.cluster.kill(mdm));
         }
@@ -62,6 +64,8 @@ impl Scenario {
         assert_eq!(differences(&self.cluster, &self.model), [""; 0], "restored with {source}");
         // An application that stayed connected during the loss of the MDMs was only stalled, and can read again.
         expect_block(&mut attached, 0, 0);
+        // The PGs that the backup lacks are compared again, and until then no volume moves out of their pool.
+        wait_for_json(&self.cluster, "status", |status| !has_finding(status, "replicas-unverified"));
     }
 }
 

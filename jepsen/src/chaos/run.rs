@@ -283,7 +283,7 @@ fn inject(
 
 /// Reads everything from each replica alone. It precedes the final scrub, which would replace lost shards.
 fn audit(round: &mut Round<'_>, verdict: &mut Verdict) -> Result<(), String> {
-    if !round.options.parameters.audit || (round.stop)() {
+    if !round.options.parameters.audit || round.is_last() {
         return Ok(());
     }
     print_note("reading all volumes and snapshots from each replica alone");

@@ -289,7 +289,8 @@ mod tests {
                 assert_eq!(status.last, Sequence(*whole.last().unwrap()), "no sequence is reused");
                 assert_eq!(status.committed, Sequence(whole.last().unwrap() / 2));
                 let known = worker.store.operations(pg(index));
-                assert_eq!(known.entries.iter().map(|entry| entry.chunk.index.0).collect::<Vec<_>>(), here);
+                let inherited = whole.iter().copied().filter(|n| here.contains(n) || *n <= status.committed.0);
+                assert!(known.entries.iter().map(|entry| entry.chunk.index.0).eq(inherited), "PG {index}");
             }
             // A pre-split map whose rows are still being persisted at the time of the split reaches no core.
             worker.on_map(Arc::new(map(8, 7, own)));

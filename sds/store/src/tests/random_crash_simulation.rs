@@ -353,7 +353,13 @@ impl World {
         let (mut store, report) = open_checked(device, meta, build);
         assert!(!report.reinitialized);
         assert_eq!(report.superblock.incarnation, before.next(), "each open raises the incarnation");
-        let mut entries: Vec<_> = report.pgs.iter().flat_map(|pg| pg.operations.entries.clone()).collect();
+        // A split also gives each child the committed ids of the others' chunks.
+        let pg_count = store.pg_count().map_or(self.pg_count, |split| split.pg_count);
+        let mut entries = Vec::new();
+        for known in &report.pgs {
+            let all = known.operations.entries.iter().copied();
+            entries.extend(all.filter(|entry| known.pg == pg(pg_index_of(entry.chunk, pg_count))));
+        }
         let mut kept = Vec::new();
         for (id, history) in &self.histories {
             let mut operations: Vec<_> = entries.extract_if(.., |entry| entry.chunk == *id).collect();

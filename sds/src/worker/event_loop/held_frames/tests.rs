@@ -162,7 +162,7 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
         while !matches!(link.next_body().await, Body::VersionList { more: false, .. }) {}
         let sent = (0..(MAX_HELD_FRAMES + 2 * MAX_BATCH) as u64).map(|n| chunk(n % (STORED + 1)));
         for chunk in sent.clone() {
-            // Without layers to read, the replies have the order of the requests.
+            // Without layers to read, the replies for stored chunks have the order of the requests.
             let layers = crate::replication::LayerSelection::only([]);
             device.replicate(&mut link, Body::DigestsRequest { round, chunk, tree: None, layers }).await;
         }
@@ -173,9 +173,13 @@ async fn leases_are_granted_while_replication_is_at_its_bound() {
         while !matches!(leases.next().await.message().unwrap(), LeaseMessage::Grant(_)) {}
         assert!(device.counters.held_frames.load(Relaxed) < (MAX_HELD_FRAMES + MAX_BATCH) as u64);
         device.finish_reads();
-        for expected in sent {
-            assert!(matches!(link.next_body().await, Body::Digests { chunk, .. } if chunk == expected));
+        let mut answered = Vec::new();
+        for _ in sent.clone() {
+            let Body::Digests { chunk, .. } = link.next_body().await else { panic!("another message") };
+            answered.push(chunk);
         }
+        let is_stored = |it: &_| *it != chunk(STORED);
+        assert!(answered.into_iter().filter(is_stored).eq(sent.filter(is_stored)));
         assert_eq!(device.blocking_loads().await, 0);
     })
     .await;
