@@ -232,7 +232,7 @@ features! {
     /// Content checks, and the comparison of replicas.
     Verification: verification, verification_mut {
         owns: Difference in differences;
-        updates: Pg, Volume;
+        updates: Device, Pg, Volume;
         shares: ConfigRow;
         calls: rebuild_mut: Rebuild;
     }

@@ -117,6 +117,11 @@ impl feature::Replications {
         self.volumes().internal_volumes_with(&point.suffix()).find(|snapshot| snapshot.snapshot_of == Some(volume))
     }
 
+    /// Returns a standby volume's snapshot at a point, if the snapshot still equals the primary's.
+    pub fn base_at(&self, point: &Point, volume: VolumeId) -> Option<&Volume> {
+        self.snapshot_at(point, volume).filter(|snapshot| !snapshot.is_rewritten)
+    }
+
     /// Returns whether the snapshots of a recovery point exist.
     pub fn is_complete(&self, replication: &Replication, point: &Point) -> bool {
         self.members_of(replication).any(|(_, volume)| self.snapshot_at(point, volume.id).is_some())

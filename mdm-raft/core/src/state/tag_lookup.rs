@@ -34,6 +34,11 @@ impl State {
         volumes.into_iter()
     }
 
+    /// Returns the snapshots and staging volumes of backups and replications in a pool.
+    pub(super) fn internal_volumes_in(&self, pool: PoolId) -> impl Iterator<Item = &Volume> {
+        self.volumes.tagged(Tag::InternalIn(pool))
+    }
+
     /// Returns the oldest volume of any kind in a pool.
     pub(super) fn first_volume_in(&self, pool: PoolId) -> Option<&Volume> {
         let kinds = [Tag::VolumeIn(pool), Tag::SnapshotIn(pool), Tag::InternalIn(pool)];

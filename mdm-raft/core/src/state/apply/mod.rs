@@ -147,6 +147,7 @@ impl State {
         self.nvme_mut().follow_nvme();
         self.snapshots_mut().update_barriers(revision);
         self.health_mut().extend_losses_to_clones();
+        self.verification_mut().follow_strays();
         self.verification_mut().update_differences();
         self.refresh_totals();
         self.rebuild_mut().update_jobs(Moment { revision, at: log_time, wall_ms: wall_time_ms });

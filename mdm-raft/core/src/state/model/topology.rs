@@ -322,6 +322,8 @@ pub struct Device {
     /// The device was drained for a protected maintenance that has ended. Once it is in service, a rebalance refills it
     /// regardless of `rebalance.auto` and clears this flag.
     pub needs_refill: bool,
+    /// The device may still have replicas that were rebuilt elsewhere, and that no comparison has included (S43).
+    pub may_have_strays: bool,
     /// Number of group commits that were durable in the device's journal at the last sample; 0 if unknown. Files with
     /// fewer have been rolled back (safety rule S26).
     pub journal_groups: u64,

@@ -53,8 +53,8 @@ pub struct Volume {
     pub wrapped_key: Vec<u8>,
     /// The volume is a read-only snapshot: its head is a closed layer.
     pub frozen: bool,
-    /// This snapshot may have changed: its replicas were made equal, or its pool lost data. No layer shows that, so an
-    /// earlier copy of the snapshot is no base for an incremental one (safety rule S43).
+    /// This snapshot or staging volume may have changed: its replicas were made equal, or its pool lost data. No layer
+    /// shows that, so no transfer may build on the volume, or on an earlier copy of it (safety rule S43).
     pub is_rewritten: bool,
     /// For a snapshot: the source volume, which may have been deleted.
     pub snapshot_of: Option<VolumeId>,

@@ -300,6 +300,7 @@ impl Row for Device {
             draining: self.draining.map(moment_row),
             lent: self.drain_is_temporary,
             owed: self.needs_refill,
+            strays: self.may_have_strays,
             journal_groups: self.journal_groups,
             no_room: self
                 .out_of_space
@@ -337,6 +338,7 @@ impl Row for Device {
             draining: row.draining.map(moment),
             drain_is_temporary: row.lent,
             needs_refill: row.owed,
+            may_have_strays: row.strays,
             journal_groups: row.journal_groups,
             out_of_space: row
                 .no_room

@@ -60,7 +60,11 @@ impl feature::Backups {
 
     /// Returns why a job whose snapshot barrier has ended can never succeed.
     pub fn why_impossible(&self, job: &BackupJob) -> Option<String> {
+        let is_rewritten = |volume| self.job_volume(job, volume).is_some_and(|it| it.is_rewritten);
         match job.kind {
+            BackupJobKind::Restore if job.volumes.iter().any(is_rewritten) => {
+                Some("its pool may have lost what was already restored; start the restore again".to_owned())
+            }
             BackupJobKind::Backup | BackupJobKind::Restore => {
                 // A restore in place also needs the volume that it replaces.
                 let is_usable = |it: &Volume| it.frozen || it.snapshot_of.is_none_or(|id| self.volumes.contains(id));

@@ -63,16 +63,21 @@ pub(super) fn is_idle_standby(replication: &Replication, now_ms: u64) -> bool {
 
 /// Only a transfer needs the settings, which would make every poll large.
 pub(super) fn side(state: &State, replication: &Replication, now_ms: u64, with_settings: bool) -> pb::ReplicationSide {
-    let complete = replication.points.iter().filter_map(|point| {
+    let complete = replication.points.iter().filter(|point| state.replications().is_complete(replication, point));
+    let complete = complete.map(|point| {
         let volumes = state.replications().members_of(replication).filter_map(|(member, volume)| {
-            let snapshot = state.replications().snapshot_at(point, volume.id)?;
+            // A primary sends in full each volume that the standby's point lacks.
+            let snapshot = match replication.is_standby {
+                true => state.replications().base_at(point, volume.id)?,
+                false => state.replications().snapshot_at(point, volume.id)?,
+            };
             Some(pb::PointVolume {
                 settings: with_settings.then(|| state.volumes().settings_of(volume)),
                 is_recovered: member.is_recovered,
                 ..point_volume(member.id, snapshot, &member.peer_name, volume.token_mode == TokenMode::PerIo)
             })
         });
-        Some(recovery_point(point, volumes.collect(), now_ms)).filter(|point| !point.volumes.is_empty())
+        recovery_point(point, volumes.collect(), now_ms)
     });
     let role = if replication.is_standby { pb::ReplicationRole::Standby } else { pb::ReplicationRole::Primary };
     pb::ReplicationSide {

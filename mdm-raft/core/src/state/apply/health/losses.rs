@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use pflex_proto::ids::PoolId;
+
 use crate::{
     command::{LOSSES_VERSION, proto},
     state::{
@@ -29,6 +31,12 @@ impl feature::Health {
         self.position().command_version_used >= LOSSES_VERSION
     }
 
+    /// Records that everything in a pool may lack acknowledged writes, also the volumes that users do not see.
+    pub(in crate::state::apply) fn record_pool_loss(&mut self, cause: LossCause, source: &str, pool: PoolId) {
+        self.verification_mut().mark_pool_rewritten(pool);
+        self.record_loss(cause, source, &self.volumes_at_risk(pool));
+    }
+
     /// Records that `volumes` may lack acknowledged writes. `source` names the pool, device, server or client.
     pub(in crate::state::apply) fn record_loss(&mut self, cause: LossCause, source: &str, volumes: &[String]) {
         if !self.tracks_losses() || volumes.is_empty() {
@@ -36,7 +44,7 @@ impl feature::Health {
         }
         let trees = volumes.iter().filter_map(|name| Some(self.volume_by_name(name)?.vtree));
         let trees: BTreeSet<_> = trees.collect();
-        trees.into_iter().for_each(|vtree| self.verification_mut().mark_rewritten(vtree));
+        trees.into_iter().for_each(|vtree| self.verification_mut().mark_tree_rewritten(vtree));
         let mut losses = self.data_losses().to_vec();
         let before = losses.iter().position(|loss| loss.cause() == cause).map(|at| losses.remove(at));
         let new = || DataLoss { cause: cause.into(), since_log_ms: self.log_time().get(), ..DataLoss::default() };

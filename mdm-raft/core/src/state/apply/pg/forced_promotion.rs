@@ -77,8 +77,7 @@ impl feature::Pgs {
         self.open_epoch_with_assignment(id, assignment, in_sync, Some(device));
         self.activate_pg(id);
         self.update::<Pg>(id, |pg| pg.forced = true);
-        let volumes = self.volumes_at_risk(id.pool);
-        self.health_mut().record_loss(LossCause::ForcedPromotion, &promote.pool, &volumes);
+        self.health_mut().record_pool_loss(LossCause::ForcedPromotion, &promote.pool, id.pool);
         self.clear_freeze(id);
         done(u64::from(device.get()))
     }

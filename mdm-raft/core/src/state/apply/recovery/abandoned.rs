@@ -30,12 +30,13 @@ impl feature::Recovery {
             let is_discarded = self.pgs.get(*pg).is_some_and(|pg| report.followed_former_mdms || !self.is_unserved(pg));
             is_discarded && known.has_in_sync(device) && known.in_sync.iter().all(is_away)
         };
-        let volumes = match groups.iter().any(has_own_writes) {
-            true => self.volumes_at_risk(pool),
-            false => self.reported_too_late(report),
-        };
         let cause = if report.followed_former_mdms { LossCause::AbandonedServer } else { LossCause::LateServer };
-        self.health_mut().record_loss(cause, &report.sds, &volumes);
+        if groups.iter().any(has_own_writes) {
+            self.health_mut().record_pool_loss(cause, &report.sds, pool);
+        } else {
+            let volumes = self.reported_too_late(report);
+            self.health_mut().record_loss(cause, &report.sds, &volumes);
+        }
         // Without a report a replica counts as stale, even if it is the last one of its PG.
         if report.followed_former_mdms { Vec::new() } else { groups }
     }

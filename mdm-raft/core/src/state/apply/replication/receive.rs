@@ -86,12 +86,16 @@ impl feature::Replications {
     }
 
     fn continues(&self, incoming: &Incoming, point_id: u64, begin: &proto::BeginReceive) -> bool {
-        let open = incoming.volumes.iter().filter(|it| self.volumes.contains(VolumeId(it.staging_volume_id)));
+        let open = incoming.volumes.iter().filter(|it| self.intact_staging(it).is_some());
         incoming.point.is_some_and(|point| point.id == point_id)
             && incoming.base_point_id == begin.base_point_id
             && open
                 .map(|it| (it.member, it.is_incremental))
                 .eq(begin.volumes.iter().map(|it| (it.member, it.is_incremental)))
+    }
+
+    fn intact_staging(&self, incoming: &IncomingVolume) -> Option<&Volume> {
+        self.volumes.get(VolumeId(incoming.staging_volume_id)).filter(|staging| !staging.is_rewritten)
     }
 
     fn add_staging_volumes(
@@ -109,7 +113,7 @@ impl feature::Replications {
         for offered in &begin.volumes {
             let existing = self.members_of(replication).find(|(member, _)| member.id == offered.member);
             let (pool, staging) = if let Some((_, volume)) = existing {
-                let base = replication.point(begin.base_point_id).and_then(|point| self.snapshot_at(point, volume.id));
+                let base = replication.point(begin.base_point_id).and_then(|point| self.base_at(point, volume.id));
                 let staging = self.plan_layer(&mut trees, volume, base, offered)?;
                 let (name, created_wall_ms) = (internal_volume::name(&volume.name, &suffix), context.wall_time_ms);
                 (volume.pool, Staging::Layer(Box::new(Volume { name, created_wall_ms, ..staging })))
@@ -238,10 +242,9 @@ impl feature::Replications {
         }
         let (mut point, incoming) = take_incoming(&mut replication, point_id, commit.first_volume_id)?;
         point.taken_at_ms = point.taken_at_ms.saturating_sub(commit.late_ms);
-        let staging =
-            incoming.volumes.iter().map(|it| Some((it, self.volumes.get(VolumeId(it.staging_volume_id))?.clone())));
-        let staging: Vec<_> =
-            staging.collect::<Option<_>>().ok_or_else(|| refuse(&replication, "a staging volume is gone"))?;
+        let staging = incoming.volumes.iter().map(|it| Some((it, self.intact_staging(it)?.clone())));
+        let staging: Option<Vec<_>> = staging.collect();
+        let staging = staging.ok_or_else(|| refuse(&replication, "a staging volume is gone, or may have lost data"))?;
         staging.iter().try_for_each(|(_, volume)| self.recovery().check_not_dormant(volume.pool))?;
         let (kept, removed) = replication
             .members

@@ -240,6 +240,7 @@ impl feature::Topology {
             draining: protected_since,
             drain_is_temporary: protected_since.is_some(),
             needs_refill: false,
+            may_have_strays: false,
             journal_groups: 0,
             out_of_space: None,
             refused: None,

@@ -171,9 +171,8 @@ impl feature::Topology {
         let device = self.existing_device(id)?;
         device.check_resettable().map_err(|what| CommandRejection::new(ErrorCode::Precondition, object, what))?;
         // Discarded data is no silent loss: it stays unavailable until a forced promotion.
-        if let Some(pg) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is) {
-            let volumes = self.volumes_at_risk(pg.pool);
-            self.health_mut().record_loss(LossCause::OlderFiles, &id.to_string(), &volumes);
+        if let Some(pool) = self.pgs_depending_on(id).first().filter(|_| reset.as_it_is).map(|pg| pg.pool) {
+            self.health_mut().record_pool_loss(LossCause::OlderFiles, &id.to_string(), pool);
         }
         self.update::<Device>(id, |device| {
             if let Some(refused) = &mut device.refused {

@@ -52,6 +52,7 @@ impl feature::Verification {
 
     /// Marks the PGs that have nothing to compare. Moves in the others would drop a replica, so they are cancelled.
     fn begin_verification(&mut self) {
+        self.suspect_absent_devices();
         for id in self.pgs.keys().collect::<Vec<_>>() {
             if self.pools.get(id.pool).is_some_and(|pool| !pool.used || pool.copies == 1) {
                 self.update::<Pg>(id, |pg| pg.verification.is_done = true);

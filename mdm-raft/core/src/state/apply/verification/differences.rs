@@ -23,7 +23,7 @@ use crate::{
         },
         feature,
         limits::{MAX_BATCH, MAX_DIFFERENCES},
-        model::{Difference, Pg, PgVerification, Severity, Volume},
+        model::{Difference, Pg, Severity},
     },
 };
 
@@ -54,20 +54,11 @@ impl feature::Verification {
                 Some(_) | None => {}
             }
         }
-        rewritten.into_iter().for_each(|vtree| self.mark_rewritten(vtree));
+        if !rewritten.is_empty() {
+            self.suspect_absent_devices();
+        }
+        rewritten.into_iter().for_each(|vtree| self.mark_tree_rewritten(vtree));
         done(0_u64)
-    }
-
-    /// Records that the tree's snapshots may have changed without a write. MDMs from before content checks would not.
-    pub(in crate::state::apply) fn mark_rewritten(&mut self, vtree: VtreeId) {
-        if !self.has_content_checks() {
-            return;
-        }
-        let is_unmarked_snapshot = |volume: &&Volume| volume.frozen && !volume.is_standby() && !volume.is_rewritten;
-        let snapshots = self.snapshots().volumes_of_tree(vtree).filter(is_unmarked_snapshot);
-        for id in snapshots.map(|snapshot| snapshot.id).collect::<Vec<_>>() {
-            self.update::<Volume>(id, |snapshot| snapshot.is_rewritten = true);
-        }
     }
 
     fn add_difference(&mut self, pool: PoolId, chunk: &ComparedChunk) {
@@ -76,9 +67,7 @@ impl feature::Verification {
         let Some(pg) = self.pg_of_chunk(pool, vtree, index).filter(|_| index.0 < self.chunks_of(vtree)) else { return };
         let known = self.differences.get((vtree, index.0)).copied();
         if known.is_none() && self.differences.len() >= MAX_DIFFERENCES {
-            self.update::<Pg>(pg, |pg| {
-                pg.verification = PgVerification { is_done: false, round: pg.verification.round.wrapping_add(1) };
-            });
+            self.update::<Pg>(pg, |pg| pg.verification.restart());
         } else {
             let blocks = BlockBitmap::from_words(chunk.blocks.as_slice().try_into().unwrap_or_default());
             self.put(Difference { vtree, index, pg, blocks, keep: known.and_then(|known| known.keep) });

@@ -2,3 +2,5 @@
 
 mod content_checks;
 mod differences;
+mod rewrites;
+mod strays;

@@ -12,8 +12,16 @@ use pflex_proto::{
 pub struct PgVerification {
     /// Every chunk whose replicas were found to differ has a [`Difference`].
     pub is_done: bool,
-    /// Rises when a difference could not be recorded, which voids the comparison in progress.
+    /// Rises with each [`Self::restart`].
     pub round: u32,
+}
+
+impl PgVerification {
+    /// Voids the finished comparison, or the one in progress.
+    pub const fn restart(&mut self) {
+        self.is_done = false;
+        self.round = self.round.wrapping_add(1);
+    }
 }
 
 /// A chunk whose replicas differ although their checksums are valid.

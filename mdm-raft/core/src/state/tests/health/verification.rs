@@ -17,7 +17,7 @@ use crate::{
             pg::replica_count::set_copies,
             testing::{
                 leader_actions::{first_on, refused, replicas_on, run_planner, settle, step, with_extra_sds},
-                world::{GIB, POOL, World, create_pool, create_volume, delete, lost, split_pgs},
+                world::{GIB, POOL, World, create_pool, create_volume, delete, lost, returned, split_pgs},
             },
             volume::moves::begin_move,
         },
@@ -215,6 +215,32 @@ fn a_rebalance_that_an_older_leader_began_stops_and_a_rebuild_does_not_wait() {
     world.ok(lost(1, 1));
     world.now += 3_600_000;
     assert_eq!(settle(&mut world, &mut planner), 8);
+}
+
+#[test]
+fn a_pg_is_compared_again_when_it_returns_to_a_device_that_missed_its_comparison() {
+    for is_verified_first in [false, true] {
+        let mut world = upgraded(2);
+        let mut planner = BalancerState::default();
+        if is_verified_first {
+            verify_all(&mut world);
+        }
+        world.ok(lost(1, 1));
+        world.now += 3_600_000;
+        settle(&mut world, &mut planner);
+        assert_eq!(replicas_on(&world, 1), 0);
+        verify_all(&mut world);
+        assert_eq!(finding(&world, Code::ReplicasUnverified), None);
+
+        world.ok(returned(1, 1, 1));
+        settle(&mut world, &mut planner);
+        assert!(replicas_on(&world, 1) > 0);
+        for pg in world.reloaded().all_pgs() {
+            assert_eq!(pg.verification.is_done, is_verified_first || !pg.replicas.contains(&1.into()), "{pg:?}");
+        }
+        verify_all(&mut world);
+        assert_eq!(finding(&world, Code::ReplicasUnverified), None);
+    }
 }
 
 #[test]

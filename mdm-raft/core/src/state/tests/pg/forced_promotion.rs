@@ -30,6 +30,15 @@ pub(crate) fn promote(world: &World, index: u32, device_id: u32) -> Body {
     Body::PromotePg(proto::PromotePg { pool: "p".into(), index, device_id, frozen_at, why_safe: "waited".into() })
 }
 
+/// Loses the last in-sync replica of a PG, and promotes the stale one.
+pub(crate) fn lose_data(world: &mut World) {
+    let pg = world.pg_between(1, 2);
+    for body in [lost(2, 2), lost(1, 1), returned(2, 2, 1), freeze(pg, 2)] {
+        world.ok(body);
+    }
+    world.ok(promote(world, pg, 2));
+}
+
 fn tokens() -> Body {
     Body::IssueTokens(proto::IssueTokens { sdc_id: 1, process_id: vec![1; 16], volume_ids: vec![1], plans: vec![] })
 }

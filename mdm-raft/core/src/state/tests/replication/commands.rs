@@ -11,6 +11,8 @@ use crate::{
     state::{
         limits::MAX_SNAPSHOTS_PER_VOLUME,
         tests::{
+            health::content_checks,
+            pg::forced_promotion::lose_data,
             snapshot::{
                 barrier::{begin, take_snapshots},
                 lifecycle::{clone, delete_volume, refused},
@@ -35,6 +37,35 @@ fn replication_leaves_the_user_all_snapshots_and_records_no_routine_events() {
     assert_eq!([primary.internal_volumes(), standby.internal_volumes()], [2, 2]);
     // A run for each transfer would use up a tree's layer numbers within months.
     assert_eq!(standby.world.state.snapshots().tree(standby.volume("db").vtree).unwrap().layers.runs, 1);
+}
+
+#[test]
+fn a_standby_builds_on_nothing_from_before_a_data_loss() {
+    for has_base in [false, true] {
+        let [mut primary, mut standby] = pair();
+        standby.world.ok(content_checks::begin());
+        let db = primary.volume("db");
+        primary.write(&db, 0, 7);
+        if has_base {
+            primary.replicate(&mut standby, 1);
+        }
+        let base = has_base.then_some(1);
+        primary.take_point(&standby, 2);
+        primary.send(&mut standby, 2, base, usize::MAX);
+        lose_data(&mut standby.world);
+        standby.erase_data();
+
+        let commit = standby.commit_command(2);
+        refused(&mut standby.world, commit, Precondition, "may have lost data");
+        if has_base {
+            let incremental = primary.offer(&standby, 2, base);
+            refused(&mut standby.world, incremental, Precondition, "lacks the base");
+        }
+        primary.send(&mut standby, 2, None, usize::MAX);
+        standby.world.ok(standby.commit_command(2));
+        assert_eq!(standby.content(), primary.content());
+        primary.replicate(&mut standby, 3);
+    }
 }
 
 #[test]

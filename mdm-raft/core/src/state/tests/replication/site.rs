@@ -78,6 +78,10 @@ impl Site {
         self.blocks.insert((volume.vtree, block, volume.head), value);
     }
 
+    pub(super) fn erase_data(&mut self) {
+        self.blocks.clear();
+    }
+
     pub(super) fn read(&self, volume: &Volume) -> Content {
         let view = self.world.state.snapshots().tree(volume.vtree).map(|tree| tree.layers.view(volume.head));
         let read_block = |block| {

@@ -8,12 +8,12 @@ use crate::{
         limits::{MAX_BACKUP_JOBS_KEPT, MAX_BACKUP_JOBS_PER_VOLUME},
         tests::{
             health::{content_checks, verification::rewrite_replicas},
-            pg::forced_promotion::{freeze, promote},
+            pg::forced_promotion::lose_data,
             snapshot::{
                 barrier::{abandon, take_snapshots},
                 lifecycle::clone,
             },
-            testing::world::{delete, lost, returned},
+            testing::world::delete,
             topology::rename,
             volume::moves,
         },
@@ -65,11 +65,7 @@ fn no_backup_builds_on_one_from_before_a_data_loss() {
     let mut world = cluster();
     world.ok(content_checks::begin());
     back_up(&mut world, &["v"]);
-    let pg = world.pg_between(1, 2);
-    for body in [lost(2, 2), lost(1, 1), returned(2, 2, 1), freeze(pg, 2)] {
-        world.ok(body);
-    }
-    world.ok(promote(&world, pg, 2));
+    lose_data(&mut world);
     assert_eq!(base(&back_up(&mut world, &["v"])), None);
 }
 

@@ -6,6 +6,8 @@ use crate::{
     state::{
         model::TokenMode,
         tests::{
+            health::content_checks,
+            pg::forced_promotion::lose_data,
             snapshot::barrier::take_snapshots,
             testing::world::{create_project, create_volume, map, unmap},
         },
@@ -47,6 +49,19 @@ fn a_failed_or_cancelled_restore_frees_its_names() {
     world.ok(cancel(id));
     assert_eq!(internal_volumes(&world), before);
     world.ok(create_volume("x", GIB));
+}
+
+#[test]
+fn a_restore_fails_if_its_pool_loses_data_meanwhile() {
+    let mut world = cluster();
+    world.ok(content_checks::begin());
+    let made = back_up(&mut world, &["v"]);
+    let id = start(&mut world, restore(manifest(&made), &[("v", "x")]));
+    assign(&mut world);
+    lose_data(&mut world);
+    succeed(&mut world, id);
+    assert!(matches!(result(&world, id), BackupJobResult::Failed(_)));
+    assert!(world.state.volume_by_name("x").is_none());
 }
 
 #[test]

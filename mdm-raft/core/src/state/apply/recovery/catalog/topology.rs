@@ -365,6 +365,7 @@ fn awaited_device(context: Context, device: &DeviceInfo) -> Device {
         draining: None,
         drain_is_temporary: false,
         needs_refill: false,
+        may_have_strays: false,
         journal_groups: 0,
         out_of_space: None,
         refused: None,
