@@ -33,7 +33,7 @@ pub(in crate::chaos) fn run(round: &mut Round<'_>) -> Result<(), ClusterError> {
         coverage.record(&down);
     }
     let unread = round.cluster.wait_while_running(STEP_TIMEOUT, || coverage.unread(round.cluster))?;
-    round.expect(unread.is_empty(), format!("each replica was read alone; not read: {unread:?}"));
+    round.expect(unread.is_empty(), format!("each replica outside coded pools was read alone; not read: {unread:?}"));
     if features.erasure.is_some() {
         coded::without_servers(round, |round, when| contents.compare(round, when))?;
     }
