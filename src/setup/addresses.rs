@@ -140,7 +140,9 @@ fn checked(given: &[HostAddress]) -> Result<HostAddresses, Failure> {
         .first()
         .filter(|first| Endpoint::new(&first.host, 0).is_wildcard())
         .map_or(Ok(()), |it| check_address(&it.host))?;
-    HostAddresses::new(given.to_vec()).map_err(|why| Failure::new(Exit::Usage, format!("--address: {why}")))
+    let networks = HostAddresses::new(given.to_vec());
+    let networks = networks.map_err(|why| Failure::new(Exit::Usage, format!("--address: {why}")))?;
+    super::subnets::check(given).map(|()| networks)
 }
 
 /// A copy of an MDM must not even start, because it could vote in place of the original (safety rule S18).

@@ -14,6 +14,7 @@ mod preflight;
 mod quorum_size;
 mod restore;
 mod service_account;
+mod subnets;
 mod systemd_start_and_helpers;
 mod whole_host;
 

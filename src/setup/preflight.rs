@@ -17,7 +17,7 @@ use pflex_proto::{
 };
 use pflex_sds::{
     daemon::{DeviceFile, check_new_device},
-    device::FileConfig,
+    device::{FileConfig, physical_disk},
     store,
 };
 use toml::Value;
@@ -104,6 +104,10 @@ pub(super) fn new_devices(
         let path = device_path(installation, path)?;
         if devices.iter().any(|other| is_same_device(other, &path)) {
             return Err(refused(Exit::Usage, "this device is named twice"));
+        }
+        if let Some(other) = devices.iter().find(|other| physical_disk::are_paths_to_one_disk(other, &path)) {
+            return Err(refused(Exit::Conflict, &format!("it is another path to {}", other.display()))
+                .remedy("name only one path, or the disk's multipath device"));
         }
         if survey::device_on(&path).is_some() {
             check_used_device(&path)?;

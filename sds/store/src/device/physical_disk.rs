@@ -75,6 +75,20 @@ pub fn sysfs_dir(path: &Path) -> Option<PathBuf> {
     Path::new(&format!("/sys/dev/block/{}:{}", major(number), minor(number))).canonicalize().ok()
 }
 
+/// Returns whether two block devices are paths to one disk, or to one of its partitions.
+pub fn are_paths_to_one_disk(one: &Path, other: &Path) -> bool {
+    let identity = |path| identity(&sysfs_dir(path).filter(|_| super::raw_disk_claim::is_block_device(path))?);
+    identity(one).is_some_and(|one| Some(one) == identity(other))
+}
+
+/// Returns the worldwide name of a disk, or the file of a loop device, and where the device starts there.
+fn identity(dir: &Path) -> Option<[String; 3]> {
+    let disk = if dir.join("partition").exists() { dir.parent()? } else { dir };
+    let names = ["wwid", "device/wwid", "loop/backing_file"].map(|name| attribute(disk, name));
+    let name = names.into_iter().find(|name| !name.is_empty())?;
+    Some([name, attribute(disk, "loop/offset"), attribute(dir, "start")])
+}
+
 /// Reads a text in sysfs; empty if it is absent.
 pub fn attribute(dir: &Path, name: &str) -> String {
     printable(&fs::read(dir.join(name)).unwrap_or_default())
@@ -89,6 +103,26 @@ fn printable(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn paths_to_one_disk_share_their_identity_but_its_partitions_do_not() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |name: String, content: &str| {
+            let path = root.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, content).unwrap();
+        };
+        for (disk, wwid) in [("sda", "naa.1"), ("sdb", "naa.1"), ("sdc", "naa.2"), ("vda", "")] {
+            write(format!("{disk}/device/wwid"), wwid);
+            for partition in ["1", "2"] {
+                write(format!("{disk}/{partition}/partition"), partition);
+                write(format!("{disk}/{partition}/start"), partition);
+            }
+        }
+        let of = |name| identity(&root.path().join(name));
+        assert!(of("sda").is_some() && of("sda") == of("sdb") && of("sda/1") == of("sdb/1"));
+        assert!(of("sda") != of("sdc") && of("sda/1") != of("sdb/2") && of("vda").is_none());
+    }
 
     #[test]
     fn the_identity_is_found_for_each_bus_and_through_partitions_and_mapped_volumes() {
