@@ -161,7 +161,7 @@ fn prepare_process() {
     if std::env::var_os("PFLEX_LOG").is_some() {
         // Telemetry runs to the end of the process, because a logger can be installed only once.
         static TELEMETRY: Once = Once::new();
-        TELEMETRY.call_once(|| std::mem::forget(telemetry::start("pflex-sdc")));
+        TELEMETRY.call_once(|| std::mem::forget(telemetry::start_in_application("pflex-sdc")));
     }
     // glibc keeps freed memory up to twice the largest block freed so far (mallopt(3), the dynamic mmap threshold).
     // Without this it gives the buffers of large requests back to the kernel, and the next ones fault their pages in

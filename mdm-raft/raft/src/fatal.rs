@@ -42,7 +42,8 @@ impl std::fmt::Debug for FatalHook {
 /// Logs the reason and aborts. `exit` would run handlers that close the databases and write more.
 pub fn stop_process(reason: &str) {
     tracing::error!("stopping: {reason}");
-    // Print to stderr too: the logging subscriber may not flush before the process aborts.
+    pflex_common::telemetry::logs::flush();
+    // The log filter may be `off`.
     eprintln!("pflex mdm: stopping: {reason}");
     std::process::abort();
 }

@@ -47,6 +47,12 @@ pub struct Telemetry {
 ///
 /// `PFLEX_LOG` is the log filter (default `info`), and `PFLEX_LOG_FORMAT=json` selects JSON lines.
 pub fn start(service: &str) -> Telemetry {
+    logs::start_writer();
+    start_in_application(service)
+}
+
+/// Like [`start`], for a library. Its log is written at once, because nothing flushes it when the application exits.
+pub fn start_in_application(service: &str) -> Telemetry {
     otel_resource::init(service);
     process_metrics::register();
     let settings = Settings::from_environment();
@@ -82,5 +88,6 @@ impl Drop for Telemetry {
         if let Some(exporter) = self.exporter.take() {
             exporter.shut_down(self.flush_timeout);
         }
+        logs::flush();
     }
 }

@@ -57,11 +57,13 @@ fn abort_on_panic() {
     HOOK.call_once(|| {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            print(panic);
-            if IS_DATA_THREAD.get() {
-                tracing::error!("a data thread panicked; aborting the process");
-                std::process::abort();
+            if !IS_DATA_THREAD.get() {
+                return print(panic);
             }
+            tracing::error!("a data thread panicked; aborting the process");
+            pflex_common::telemetry::logs::flush();
+            print(panic);
+            std::process::abort();
         }));
     });
 }

@@ -5,16 +5,25 @@
 
 mod filter_service;
 mod line_with_trace_id;
+mod metrics;
 pub(super) mod otlp_bridge;
 mod rate_limit;
 mod report_filter_change_to_mdm;
+mod writer;
 
-use std::{io, sync::Arc, sync::OnceLock};
+use std::{
+    fs::File,
+    io,
+    os::fd::AsFd as _,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tracing_subscriber::{
     EnvFilter, Layer, Registry,
     filter::{LevelFilter, filter_fn},
-    fmt,
+    fmt::{self, writer::BoxMakeWriter},
     layer::SubscriberExt as _,
     reload,
     util::SubscriberInitExt as _,
@@ -28,6 +37,7 @@ pub use filter_service::{ThisProcess, answer, service};
 use line_with_trace_id::WithTrace;
 use rate_limit::RateLimit;
 pub use report_filter_change_to_mdm::Reporter;
+use writer::LogWriter;
 
 /// The log target of the cluster's events. They are never rate-limited, and go only to the collector.
 pub const AUDIT_TARGET: &str = "pflex_audit";
@@ -36,9 +46,13 @@ pub const AUDIT_TARGET: &str = "pflex_audit";
 const DEFAULT: &str = "info,openraft=warn,openraft::core::heartbeat::failure_log=error";
 
 /// The logging subsystem's own metrics.
-pub(super) static TABLE: Table = rate_limit::TABLE;
+pub(super) static TABLE: Table = metrics::TABLE;
 
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
+static WRITER: OnceLock<LogWriter> = OnceLock::new();
+
+/// How long an ending process waits for its log.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Why the log filter cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +75,8 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     let (filter, refused) = from_environment();
     let (filter, handle) = reload::Layer::new(filter);
     let json = std::env::var("PFLEX_LOG_FORMAT").is_ok_and(|format| format == "json");
-    let lines = fmt::layer().with_writer(io::stderr).with_ansi(false);
+    let writer = WRITER.get().cloned().map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new);
+    let lines = fmt::layer().with_writer(writer).with_ansi(false);
     let lines = if json {
         lines.json().event_format(WithTrace::json(fmt::format().with_ansi(false).json())).boxed()
     } else {
@@ -74,6 +89,29 @@ pub(super) fn start(records: Option<Arc<Queue<Record>>>) {
     }
     if let Some(refused) = refused {
         tracing::warn!("ignoring PFLEX_LOG: {refused}");
+    }
+}
+
+/// Gives the log a thread, before [`start`]. Without one, each caller writes its own lines.
+pub(super) fn start_writer() {
+    // With a descriptor of its own, a blocked write does not hold the lock of `io::stderr`.
+    let writer = io::stderr().as_fd().try_clone_to_owned().and_then(|stderr| LogWriter::start(File::from(stderr)));
+    if let Ok(writer) = writer {
+        drop(WRITER.set(writer));
+    }
+}
+
+/// Writes the queued lines of a process that is about to end. If nothing reads them, later output to stderr is
+/// discarded, so that the last message cannot keep the process alive.
+pub fn flush() {
+    let Some(writer) = WRITER.get() else { return };
+    let stderr = io::stderr();
+    let timeout = Timespec { tv_sec: FLUSH_TIMEOUT.as_secs().cast_signed(), tv_nsec: 0 };
+    let is_writable = || poll(&mut [PollFd::new(&stderr, PollFlags::OUT)], Some(&timeout)) != Ok(0);
+    if !(writer.wait_until_written(FLUSH_TIMEOUT) && is_writable())
+        && let Ok(null) = File::options().write(true).open("/dev/null")
+    {
+        let _ = rustix::stdio::dup2_stderr(null);
     }
 }
 

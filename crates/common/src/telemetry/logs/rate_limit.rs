@@ -9,13 +9,7 @@ use std::{
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::{Layer, layer::Context};
 
-crate::instruments! {
-    /// Metrics of the logging subsystem.
-    pub(super) table TABLE of "logs";
-
-    /// Log lines suppressed by the rate limit of their call site.
-    SUPPRESSED: Counter = "pflex.log.suppressed", "{line}", ["code.file.path", "code.line.number"];
-}
+use super::metrics::SUPPRESSED;
 
 /// Maximum number of log lines per call site in one [`WINDOW`].
 const MAX_LINES: u64 = 100;
