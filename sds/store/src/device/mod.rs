@@ -11,6 +11,7 @@
 
 mod aligned_buffer;
 pub mod attached_volume;
+mod bad_blocks;
 mod batched_writes;
 mod creation;
 pub mod detect_thin_provisioning;

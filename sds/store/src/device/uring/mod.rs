@@ -65,6 +65,7 @@ impl UringDevice {
     /// Returns the offset in the data file, if the ring takes such a read.
     fn file_offset(&self, offset: u64, length: usize) -> Option<u64> {
         let is_valid = length <= SMALL_READ_BYTES && Op::Read { offset, length }.check(self.capacity()).is_ok();
+        let is_valid = is_valid && !self.threads.bad_blocks().is_near(offset, length as u64);
         offset.checked_sub(self.data_file_offset().unwrap_or(0)).filter(|_| is_valid)
     }
 
@@ -75,6 +76,9 @@ impl UringDevice {
         match job {
             Job::Read(Read { offset, length, is_direct, owner, .. }, buffer) => {
                 let outcome = outcome(OpKind::Read, offset, length, result);
+                if let Some(Err(_)) = outcome {
+                    self.threads.bad_blocks().record_failure(offset, length as u64);
+                }
                 match (owner, outcome.filter(|outcome| is_direct || outcome.is_ok())) {
                     (Owner::Tag(tag), outcome) => {
                         let data = self.state().buffers.share(buffer);

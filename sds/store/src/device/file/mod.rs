@@ -19,6 +19,7 @@ use std::{
         Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    time::Instant,
 };
 
 use bytes::{Bytes, BytesMut};
@@ -31,6 +32,7 @@ use rustix::{
 use super::{
     ALIGNMENT, AlignedBuffer, Completion, Device, DeviceError, DiskLayout, Done, Op, OpKind, Outcome,
     aligned_buffer::aligned_capacity,
+    bad_blocks::BadBlocks,
     creation::create_files,
     detect_thin_provisioning,
     direct_io::DirectIo,
@@ -152,6 +154,10 @@ impl FileDevice {
         self.files.ownership.get().is_none_or(Ownership::has_lease)
     }
 
+    pub(super) fn bad_blocks(&self) -> &BadBlocks {
+        &self.files.bad_blocks
+    }
+
     /// Returns the descriptors for an `io_uring`. Those for reads do not hold the device's lock, and the journal's does.
     pub(super) fn ring_files(&self) -> io::Result<uring::Files> {
         let Files { data, uncached, durable_front, disk, .. } = &*self.files;
@@ -226,7 +232,9 @@ impl Device for FileDevice {
     fn try_read(&self, offset: u64, buffer: &mut [u8]) -> bool {
         let Ok((file, at)) = self.files.locate(offset, buffer.len() as u64) else { return false };
         let length = buffer.len();
-        preadv2(file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT).is_ok_and(|read| read == length)
+        // A miss starts a read into the cache.
+        !self.bad_blocks().is_near(offset, length as u64)
+            && preadv2(file, &mut [IoSliceMut::new(buffer)], at, ReadWriteFlags::NOWAIT) == Ok(length)
     }
 
     fn evict_after_sync(&self, offset: u64, length: u64) {
@@ -258,6 +266,7 @@ struct Files {
     disk: Option<ClaimedDisk>,
     /// Set for the raw disk of an open store.
     ownership: OnceLock<Ownership>,
+    bad_blocks: BadBlocks,
 }
 
 impl Files {
@@ -310,6 +319,7 @@ impl Files {
             sparse,
             disk,
             ownership: OnceLock::new(),
+            bad_blocks: BadBlocks::default(),
         })
     }
 
@@ -339,9 +349,18 @@ impl Files {
         }
         match op {
             Op::Read { offset, length } => return self.read(offset, length).map(Done::Read),
-            Op::Write { offset, data } => self.write(offset, &data)?,
-            Op::WriteMany { writes } => self.write_many(&writes)?,
-            Op::WriteDurable { offset, data } => self.write_durable(offset, &data)?,
+            Op::Write { offset, data } => {
+                self.write(offset, &data)?;
+                self.bad_blocks.record_write(offset, total_len(&data));
+            }
+            Op::WriteMany { writes } => {
+                self.write_many(&writes)?;
+                writes.iter().for_each(|(offset, data)| self.bad_blocks.record_write(*offset, total_len(data)));
+            }
+            Op::WriteDurable { offset, data } => {
+                self.write_durable(offset, &data)?;
+                self.bad_blocks.record_write(offset, data.len() as u64);
+            }
             Op::Sync => {
                 // Only the data file needs a sync; all writes to the journal (front) file are already durable.
                 self.data.sync_data()?;
@@ -372,13 +391,28 @@ impl Files {
 
     fn read(&self, offset: u64, length: usize) -> io::Result<BytesMut> {
         let (file, at) = self.locate(offset, length as u64)?;
+        if self.bad_blocks.is_near(offset, length as u64) {
+            return self.read_near_failure(offset, at, length);
+        }
+        let record_failure = |_: &io::Error| self.bad_blocks.record_failure(offset, length as u64);
         if offset >= self.front_bytes
-            && let Some(bytes) = self.uncached.try_read(at, length)?
+            && let Some(bytes) = self.uncached.try_read(at, length).inspect_err(record_failure)?
         {
             return Ok(bytes);
         }
         // The cache fails a whole folio, of up to 2 MiB, for one bad sector. Only a direct read spares the neighbours.
-        read_cached(file, at, length).or_else(|error| read_direct(self.durable(offset), at, length).map_err(|_| error))
+        read_cached(file, at, length)
+            .inspect_err(record_failure)
+            .or_else(|_| self.read_near_failure(offset, at, length))
+    }
+
+    fn read_near_failure(&self, offset: u64, at: u64, length: usize) -> io::Result<BytesMut> {
+        let began = Instant::now();
+        if self.bad_blocks.is_resting(offset, length as u64, began) {
+            return Err(Errno::IO.into());
+        }
+        read_direct(self.durable(offset), at, length)
+            .inspect_err(|_| self.bad_blocks.record_direct_failure(offset, length as u64, began, Instant::now()))
     }
 
     fn write(&self, offset: u64, data: &[Bytes]) -> io::Result<()> {
@@ -494,76 +528,4 @@ fn open_durable(path: &Path) -> io::Result<(File, bool)> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::device::testing::cached_bytes;
-
-    /// Opens a device on which every read through the page cache fails, as beside a bad sector.
-    fn open_with_failing_cache(config: &FileConfig) -> FileDevice {
-        let write_only = |path| OpenOptions::new().write(true).open(path).unwrap();
-        let (data, front) = (write_only(&config.path), config.journal_path.as_ref().map(write_only));
-        FileDevice::start(Files { data, front, ..Files::open(config).unwrap() }).unwrap()
-    }
-
-    #[test]
-    fn a_read_that_fails_in_the_page_cache_is_repeated_on_the_disk() {
-        const FRONT: usize = 1 << 20;
-        let directory = tempfile::tempdir().unwrap();
-        let config = FileConfig::default_layout(&directory.path().join("device"));
-        drop(FileDevice::create(&config, FRONT as u64, 8 << 20, false).unwrap());
-        let device = open_with_failing_cache(&config);
-        let content: Bytes = (0..2 * FRONT).map(|at| (at % 251) as u8).collect();
-        for start in [0, FRONT] {
-            // Small enough to stay dirty in the cache.
-            let data = vec![content.slice(start..start + 3 * ALIGNMENT)];
-            device.run_now(Op::Write { offset: start as u64, data }).unwrap();
-            for (skipped, length) in [(0, ALIGNMENT), (ALIGNMENT, 2 * ALIGNMENT), (7, 1), (ALIGNMENT - 1, 2)] {
-                let offset = start + skipped;
-                let outcome = device.run_now(Op::Read { offset: offset as u64, length });
-                let is_right = matches!(outcome, Ok(Done::Read(bytes)) if bytes == content[offset..][..length]);
-                assert!(is_right, "{length} bytes at {offset}");
-            }
-        }
-    }
-
-    /// O_SYNC is O_DSYNC plus one bit, which would make each journal write wait for the inode's timestamps as well.
-    #[test]
-    fn a_durable_write_waits_for_its_data_only() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("device");
-        std::fs::write(&path, [0; 4096]).unwrap();
-        let (file, _) = open_durable(&path).unwrap();
-        let flags = fcntl_getfl(&file).unwrap().bits().cast_signed();
-        assert_eq!(flags & libc::O_SYNC, libc::O_DSYNC);
-    }
-
-    #[test]
-    fn an_open_forgets_cached_pages() {
-        let directory = tempfile::tempdir().unwrap();
-        let is_missing = rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC;
-        if pflex_testing::skip_if(is_missing, "TMPDIR is not on a disk") {
-            return;
-        }
-        let config = FileConfig::default_layout(&directory.path().join("device"));
-        let device = FileDevice::create(&config, 1 << 20, 8 << 20, false).unwrap();
-        device.run_now(Op::Write { offset: 1 << 20, data: vec![vec![7; 4096].into()] }).unwrap();
-        drop(device);
-        assert!(cached_bytes(&config.path) > 0);
-        let _device = FileDevice::open(&config).unwrap();
-        assert_eq!(cached_bytes(&config.path), 0);
-    }
-
-    #[test]
-    fn reads_do_not_update_the_access_time() {
-        const MIB: u64 = 1 << 20;
-        let directory = tempfile::tempdir().unwrap();
-        let config = FileConfig::default_layout(&directory.path().join("device"));
-        let device = FileDevice::create(&config, MIB, 8 * MIB, false).unwrap();
-        let file = File::open(&config.path).unwrap();
-        file.set_times(std::fs::FileTimes::new().set_accessed(std::time::UNIX_EPOCH)).unwrap();
-        for length in [MIB as usize, 4096] {
-            crate::device::run(&device, Op::Read { offset: MIB, length }).unwrap();
-        }
-        assert_eq!(file.metadata().unwrap().accessed().unwrap(), std::time::UNIX_EPOCH);
-    }
-}
+mod tests;
