@@ -5,19 +5,21 @@
 //! of the whole Raft group the clock resumes from the last entry and then catches up with the SDSs, whose clocks kept
 //! running. Otherwise new tokens would already be expired at the SDSs.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::LogTime;
 
 /// The furthest that an SDS may advance log time (the Raft log's clock), which is the longest plausible outage of all
 /// MDMs. A larger jump indicates a corrupt value, and could not be undone because log time never goes back.
 const MAX_OUTAGE: Duration = Duration::from_hours(30 * 24);
 
-/// Extrapolates log time (the cluster clock in the Raft log) from a known value with the monotonic clock.
+/// Extrapolates log time (the cluster clock in the Raft log) from a known value with the monotonic clock. Like
+/// that of the SDSs, it counts a suspend.
 #[derive(Clone, Copy, Debug)]
 pub struct LogClock {
     base: LogTime,
-    at: Instant,
+    at: MonotonicTime,
     /// The highest log time reported by an SDS. No Raft log entry sets the clock back below it.
     floor: LogTime,
 }
@@ -37,27 +39,27 @@ pub struct TooFarAhead {
 
 impl LogClock {
     /// Creates a cluster clock that reads `base`, the time of the last applied Raft log entry, at `now`.
-    pub const fn new(base: LogTime, now: Instant) -> Self {
+    pub const fn new(base: LogTime, now: MonotonicTime) -> Self {
         Self { base, at: now, floor: LogTime(0) }
     }
 
     /// Returns the log time (the cluster clock in the Raft log) at the monotonic instant `now`.
-    pub fn now(&self, now: Instant) -> LogTime {
-        let elapsed_ms = now.saturating_duration_since(self.at).as_millis();
+    pub fn now(&self, now: MonotonicTime) -> LogTime {
+        let elapsed_ms = now.since(self.at).as_millis();
         LogTime(self.base.get().saturating_add(u64::try_from(elapsed_ms).unwrap_or(u64::MAX)))
     }
 
     /// Sets the clock to the stamp of another leader's entry, even backwards. Otherwise a follower with a fast
     /// oscillator would accumulate drift for days, and log time would jump when it became leader. The clock never drops
     /// below what SDSs have reported, because a new leader may apply older entries after its first SDS heartbeats.
-    pub fn set_as_follower(&mut self, entry: LogTime, now: Instant) {
+    pub fn set_as_follower(&mut self, entry: LogTime, now: MonotonicTime) {
         self.base = entry.max(self.floor);
         self.at = now;
     }
 
     /// Advances the clock to the stamp of this leader's own entry, but never sets it back. Setting it back would lose
     /// the time between stamping and applying, once per entry.
-    pub fn advance_as_leader(&mut self, entry: LogTime, now: Instant) {
+    pub fn advance_as_leader(&mut self, entry: LogTime, now: MonotonicTime) {
         if entry > self.now(now) {
             self.set_as_follower(entry, now);
         }
@@ -70,7 +72,7 @@ impl LogClock {
     ///
     /// # Errors
     /// When `reported` is further ahead than an outage can explain. The clock is unchanged.
-    pub fn catch_up(&mut self, reported: LogTime, now: Instant) -> Result<(), TooFarAhead> {
+    pub fn catch_up(&mut self, reported: LogTime, now: MonotonicTime) -> Result<(), TooFarAhead> {
         let ours = self.now(now);
         let most = u64::try_from(MAX_OUTAGE.as_millis()).unwrap_or(u64::MAX);
         if reported.get().saturating_sub(ours.get()) > most {
@@ -86,11 +88,13 @@ impl LogClock {
 mod tests {
     use super::*;
 
+    const fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime::from_start(Duration::from_millis(ms))
+    }
+
     #[test]
     fn a_follower_follows_and_a_leader_never_goes_back() {
-        let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
-        let mut clock = LogClock::new(LogTime(1_000), start);
+        let mut clock = LogClock::new(LogTime(1_000), at(0));
         assert_eq!(clock.now(at(50)), LogTime(1_050));
 
         clock.set_as_follower(LogTime(1_020), at(50));
@@ -105,10 +109,8 @@ mod tests {
 
     #[test]
     fn after_an_outage_the_clock_catches_up_with_the_sdss_and_stays_there() {
-        let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
         // The last entry was at 1,000. The Raft group was down for 700 s, during which the SDSs' clocks kept running.
-        let mut clock = LogClock::new(LogTime(1_000), start);
+        let mut clock = LogClock::new(LogTime(1_000), at(0));
         clock.catch_up(LogTime(701_000), at(10)).unwrap();
         assert_eq!(clock.now(at(20)), LogTime(701_010));
         clock.catch_up(LogTime(700_000), at(20)).unwrap();
@@ -121,7 +123,7 @@ mod tests {
 
     #[test]
     fn an_implausible_log_time_is_rejected() {
-        let now = Instant::now();
+        let now = at(0);
         let mut clock = LogClock::new(LogTime(1_000), now);
         let ours = LogTime(1_000);
         let month = u64::try_from(MAX_OUTAGE.as_millis()).unwrap();
@@ -134,8 +136,8 @@ mod tests {
 
     #[test]
     fn an_earlier_instant_is_not_negative_time() {
-        let now = Instant::now();
-        let clock = LogClock::new(LogTime(7), now + Duration::from_secs(1));
+        let now = at(0);
+        let clock = LogClock::new(LogTime(7), at(1_000));
         assert_eq!(clock.now(now), LogTime(7));
     }
 }

@@ -9,7 +9,7 @@ use std::{sync::atomic::Ordering, time::Instant};
 use openraft::{Instant as _, Raft, vote::RaftLeaderId as _};
 use pflex_common::clock::MAX_QUORUM_ACK_AGE;
 
-use super::Group;
+use super::{Group, commit_stall::CommitStall};
 use crate::{openraft_types::TypeConfig, state_store::StateStore, watch::pick};
 
 /// This MDM's leadership state, taking quorum acknowledgements into account.
@@ -47,12 +47,24 @@ impl QuorumState {
             Some(left) => Self::Acknowledged { term, left },
         }
     }
+
+    /// Counts a quorum that commits nothing as lost.
+    pub(super) fn unless_stalled(self, raft: &Raft<TypeConfig, StateStore>, stall: &CommitStall) -> Self {
+        match self {
+            Self::Acknowledged { term, .. } if stall.is_on(raft) => Self::QuorumLost { term },
+            state => state,
+        }
+    }
 }
 
 impl Group {
+    pub(super) fn quorum_state(&self) -> QuorumState {
+        QuorumState::from_raft(&self.0.raft).unless_stalled(&self.0.raft, &self.0.stall)
+    }
+
     /// Returns the current term if this MDM is the leader and a quorum acknowledges it.
     pub fn leader_term(&self) -> Option<u64> {
-        match QuorumState::from_raft(&self.0.raft) {
+        match self.quorum_state() {
             QuorumState::Acknowledged { term, .. } => Some(term),
             QuorumState::NotLeader | QuorumState::Elected { .. } | QuorumState::QuorumLost { .. } => None,
         }
@@ -63,7 +75,7 @@ impl Group {
     /// election may take only milliseconds (safety rule S27).
     pub fn is_confirmed_since(&self, since: Instant) -> bool {
         let elapsed = since.elapsed();
-        matches!(QuorumState::from_raft(&self.0.raft),
+        matches!(self.quorum_state(),
             QuorumState::Acknowledged { left, .. } if MAX_QUORUM_ACK_AGE.saturating_sub(left) <= elapsed)
     }
 
@@ -76,7 +88,7 @@ impl Group {
     /// Returns the term if this MDM is a leader that has lost its quorum. Requests should then fail fast: they would
     /// only time out, and another leader may already exist.
     pub(super) fn quorum_lost_term(&self) -> Option<u64> {
-        match QuorumState::from_raft(&self.0.raft) {
+        match self.quorum_state() {
             QuorumState::QuorumLost { term } => Some(term),
             // The heartbeats that confirm a read would keep the followers from electing a leader that can hear them.
             QuorumState::Elected { term } if self.0.is_silent.load(Ordering::Relaxed) => Some(term),

@@ -6,6 +6,7 @@
 mod batcher;
 mod check_quorum;
 mod checkpoint;
+mod commit_stall;
 mod config;
 mod early_election;
 mod election_eligibility;
@@ -92,6 +93,7 @@ struct Inner {
     member_timers: Mutex<quorum::Timers>,
     /// Set while this MDM, as a leader without a quorum, sends no heartbeats (`silence`).
     is_silent: Arc<AtomicBool>,
+    stall: commit_stall::CommitStall,
     removal: RemovalNotice,
     superseded: (watch::Sender<Option<ClusterGeneration>>, Watched<Option<ClusterGeneration>>),
     log: WeakLogStore,

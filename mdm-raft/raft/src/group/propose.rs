@@ -73,7 +73,7 @@ impl Group {
         {
             return Ok(outcome);
         }
-        let term = match QuorumState::from_raft(&self.0.raft) {
+        let term = match self.quorum_state() {
             QuorumState::Elected { term } | QuorumState::Acknowledged { term, .. } => term,
             QuorumState::QuorumLost { term } => return Err(ProposeError::NotLeader { leader: None, term }),
             QuorumState::NotLeader => return Err(self.not_leader_error()),

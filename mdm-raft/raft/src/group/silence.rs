@@ -16,6 +16,7 @@ use std::{
 use openraft::{Instant as _, Raft, async_runtime::watch::WatchReceiver as _};
 use tokio_util::sync::CancellationToken;
 
+use super::commit_stall::{CommitStall, MAX_COMMIT_WAIT, first_unapplied};
 use crate::{openraft_types::TypeConfig, state_store::StateStore, watch::pick};
 
 /// How often a leader checks the age of its last answers.
@@ -37,16 +38,18 @@ impl Silence {
     }
 }
 
-/// Switches the heartbeats off and on until `stop`, and mirrors that in `is_silent`.
+/// Switches the heartbeats off and on until `stop`, and mirrors that in `is_silent`. Also detects a `stall`.
 pub(super) async fn run(
     raft: Raft<TypeConfig, StateStore>,
     silence: Silence,
     is_silent: Arc<AtomicBool>,
+    stall: CommitStall,
     stop: CancellationToken,
 ) {
     let mut role = raft.server_metrics();
     let (mut last_progress, mut progressed_at) = (None, Instant::now());
     let mut checked_at = Instant::now();
+    let mut idle_at = Instant::now();
     loop {
         let (is_leader, vote) = pick(&role, |seen| (seen.state.is_leader(), seen.vote));
         let (acked, applied) = pick(&raft.data_metrics(), |seen| (seen.last_quorum_acked, seen.last_applied));
@@ -59,6 +62,14 @@ pub(super) async fn run(
             (last_progress, progressed_at) = (progress, Instant::now());
         }
         let unanswered = acked.map_or(Duration::MAX, |sent| sent.elapsed()).min(progressed_at.elapsed());
+        let waiting = first_unapplied(&raft).filter(|_| is_leader);
+        if waiting.is_none() {
+            idle_at = Instant::now();
+        }
+        let stalled_for = idle_at.max(progressed_at).elapsed().checked_sub(MAX_COMMIT_WAIT);
+        stall.set(stalled_for.and(waiting));
+        // The hung disk may be the leader's own, so the followers get their chance too.
+        let unanswered = stalled_for.map_or(unanswered, |stalled_for| silence.after + stalled_for);
         let silent = is_leader && silence.applies(unanswered);
         is_silent.store(silent, Ordering::Relaxed);
         raft.runtime_config().heartbeat(!silent);

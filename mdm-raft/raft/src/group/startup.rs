@@ -198,8 +198,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
             tracing::error!("the Raft port failed: {error}");
         }
     });
+    let stall = super::commit_stall::CommitStall::default();
     let (leader, members) = view::watch(
         &raft,
+        stall.clone(),
         check.streams.watch(),
         succession.clone(),
         runtime.handle(),
@@ -214,7 +216,13 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     runtime.handle().spawn(EarlyElection { check, peers: peers(), peer_wait: config.peer_wait() }.run(stop.clone()));
     runtime.handle().spawn(link_probes.clone().run(raft.clone(), peers(), removal.clone(), stop.clone()));
     let is_silent = Arc::default();
-    runtime.handle().spawn(silence::run(raft.clone(), config.silence(), Arc::clone(&is_silent), stop.clone()));
+    runtime.handle().spawn(silence::run(
+        raft.clone(),
+        config.silence(),
+        Arc::clone(&is_silent),
+        stall.clone(),
+        stop.clone(),
+    ));
     let proposals = config.proposals;
     let tasks = runtime.handle().clone();
     let batcher = Batcher::start(raft.clone(), &tasks);
@@ -233,6 +241,7 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
         succession,
         member_timers: Mutex::default(),
         is_silent,
+        stall,
         removal,
         superseded: (superseded, superseded_by.into()),
         log: weak_log,

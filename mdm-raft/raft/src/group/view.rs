@@ -8,7 +8,7 @@ use pflex_proto::ids::MdmId;
 use tokio::{runtime::Handle, sync::watch};
 use tokio_util::sync::CancellationToken;
 
-use super::check_quorum::QuorumState;
+use super::{check_quorum::QuorumState, commit_stall::CommitStall};
 use crate::{
     fatal::FatalHook,
     network::{leader_streams::StreamState, succession::Succession},
@@ -55,6 +55,7 @@ pub struct Members {
 /// stops its core task on any storage error, and the process would otherwise only appear to be alive.
 pub(super) fn watch(
     raft: &Raft<TypeConfig, StateStore>,
+    stall: CommitStall,
     mut streams: Watched<StreamState>,
     succession: Succession,
     runtime: &Handle,
@@ -76,7 +77,7 @@ pub(super) fn watch(
                 *current = known;
                 changed
             });
-            let quorum = QuorumState::from_raft(&raft);
+            let quorum = QuorumState::from_raft(&raft).unless_stalled(&raft, &stall);
             if let QuorumState::Acknowledged { term, .. } = quorum {
                 succession.record_own(seen.id, term, Instant::now());
             }

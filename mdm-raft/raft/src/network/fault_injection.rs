@@ -6,7 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use pflex_proto::ids::MdmId;
@@ -36,9 +36,11 @@ struct DelayedSync(Box<dyn WalSync>, FaultInjector);
 
 impl WalSync for DelayedSync {
     fn sync(&mut self) -> io::Result<()> {
-        match self.1.0.sync_delay_ms.load(Ordering::Relaxed) {
-            0 => {}
-            ms => std::thread::sleep(Duration::from_millis(ms)),
+        let began = Instant::now();
+        let delay = || Duration::from_millis(self.1.0.sync_delay_ms.load(Ordering::Relaxed));
+        // A test may end the delay.
+        while let Some(left) = delay().checked_sub(began.elapsed()).filter(|left| !left.is_zero()) {
+            std::thread::sleep(left.min(Duration::from_millis(100)));
         }
         self.0.sync()
     }

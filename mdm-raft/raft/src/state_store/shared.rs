@@ -1,13 +1,11 @@
 //! Shared read access to the applied state. Readers pass a closure, so the lock guard never escapes.
 
-use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Instant,
+use std::sync::{
+    Arc, Mutex, MutexGuard, PoisonError, RwLock,
+    atomic::{AtomicU64, Ordering},
 };
 
+use pflex_common::clock::MonotonicTime;
 use pflex_mdm_core::state::{MapEvent, State};
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision};
 use tokio::sync::broadcast;
@@ -67,7 +65,7 @@ impl SharedState {
             generation: AtomicU64::new(generation_of(&state)),
             map_revision: AtomicU64::new(position.map_revision.get()),
             state: RwLock::new(Versioned { state, revision: position.revision }),
-            clock: Mutex::new(LogClock::new(position.log_time, Instant::now())),
+            clock: Mutex::new(LogClock::new(position.log_time, MonotonicTime::now())),
             database: Mutex::new(database),
             events: broadcast::channel(EVENT_BATCHES).0,
         }))
@@ -88,12 +86,12 @@ impl SharedState {
 
     /// Returns the current log time: the cluster clock with which this MDM would timestamp a Raft command.
     pub fn log_time(&self) -> LogTime {
-        self.clock().now(Instant::now())
+        self.clock().now(MonotonicTime::now())
     }
 
     /// Advances log time (the cluster clock) to at least `heard`, the value reported by an SDS.
     pub fn catch_up(&self, heard: LogTime) -> Result<(), TooFarAhead> {
-        self.clock().catch_up(heard, Instant::now())
+        self.clock().catch_up(heard, MonotonicTime::now())
     }
 
     /// Runs `f` on the cluster metadata under the write lock and returns its result.
@@ -127,7 +125,7 @@ impl SharedState {
         *versioned = Versioned { state, revision: position.revision };
         drop(versioned);
         *self.0.database.lock().unwrap_or_else(PoisonError::into_inner) = database;
-        self.clock().set_as_follower(position.log_time, Instant::now());
+        self.clock().set_as_follower(position.log_time, MonotonicTime::now());
         self.publish(Committed::Replaced { revision: position.revision });
     }
 

@@ -14,6 +14,7 @@ use openraft::{
     EntryPayload,
     storage::{ApplyResponder, EntryResponder, RaftStateMachine},
 };
+use pflex_common::clock::MonotonicTime;
 use pflex_mdm_core::state::{RowChange, State};
 use pflex_proto::ids::Revision;
 
@@ -129,9 +130,9 @@ impl StateStore {
         let is_leader = effects.replies.iter().any(|(responder, _)| responder.is_some());
         let mut clock = shared.clock();
         if is_leader {
-            clock.advance_as_leader(position.log_time, Instant::now())
+            clock.advance_as_leader(position.log_time, MonotonicTime::now())
         } else {
-            clock.set_as_follower(position.log_time, Instant::now())
+            clock.set_as_follower(position.log_time, MonotonicTime::now())
         }
         drop(clock);
 

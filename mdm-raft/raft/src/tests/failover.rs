@@ -177,3 +177,38 @@ async fn only_a_partitioned_member_loses_quorum_contact() {
     }
     cluster.stop().await;
 }
+
+/// Has the disk of the leader, or of the one follower that it needs, hang for a while.
+async fn hang_a_needed_disk(members: u64, is_leaders: bool) {
+    let mut cluster = Cluster::start(members, 10_000).await;
+    let leader = cluster.leader().await;
+    let follower = |nth| (leader + nth) % members as usize;
+    if members > 1 {
+        cluster.0[follower(1)].kill().await;
+    }
+    cluster.propose(domain("before")).await;
+    let disk = &cluster.0[if is_leaders { leader } else { follower(2) }].fault_injector;
+    disk.delay_syncs(Duration::from_secs(120));
+    let group = cluster.0[leader].group();
+    let loses_its_quorum = until("the leader to notice that it cannot commit", || {
+        let has_leader = cluster.running().any(|group| group.leader_term().is_some() || group.leader().get().is_leader);
+        (!has_leader).then_some(())
+    });
+    let proposes = async {
+        drop(group.propose(domain("during")).await);
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = loses_its_quorum => {}
+        () = proposes => {}
+    }
+    disk.delay_syncs(Duration::ZERO);
+    cluster.propose(domain("after")).await;
+    cluster.stop().await;
+}
+
+/// Such a leader's timestamps would keep the grace from beginning.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_cannot_commit_has_no_quorum_until_the_disk_answers() {
+    tokio::join!(hang_a_needed_disk(1, true), hang_a_needed_disk(3, true), hang_a_needed_disk(3, false));
+}
