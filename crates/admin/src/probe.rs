@@ -11,7 +11,6 @@ use pflex_proto::pb::{
     Sdc, SdcStats, SdcStatsRequest, SdsStats, SdsStatsRequest, Volume, sdc_management_client::SdcManagementClient,
     sds_management_client::SdsManagementClient,
 };
-use tokio::net::TcpStream;
 use tonic::{Response, Status};
 
 /// A client's statistics have latency histograms for each of thousands of volumes, which exceeds gRPC's default limit.
@@ -36,7 +35,7 @@ pub enum ProbeResult<T> {
 pub async fn server(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> ProbeResult<SdsStats> {
     let channel = endpoint.channel(tls);
     let call = async move { SdsManagementClient::new(channel).stats(SdsStatsRequest {}).await };
-    probe_endpoint(&endpoint, limit, call).await
+    probe_endpoint(&endpoint, limit, tls, call).await
 }
 
 /// Asks a storage client for its statistics directly, to see whether it is serving.
@@ -48,7 +47,7 @@ pub async fn client(endpoint: Endpoint, limit: Duration, tls: &TlsContext) -> Pr
             .stats(SdcStatsRequest {})
             .await
     };
-    probe_endpoint(&endpoint, limit, call).await
+    probe_endpoint(&endpoint, limit, tls, call).await
 }
 
 /// Asks why the client cannot unwrap the volume's key. NBD has no error code for that.
@@ -60,13 +59,14 @@ pub async fn key_error(sdc: &Sdc, volume: &Volume, tls: &TlsContext) -> Option<S
 }
 
 /// Makes a plain TCP connection before the call, because a gRPC error does not distinguish a refusal from a packet
-/// filter.
+/// filter. Like the call, it may use any network of the host.
 async fn probe_endpoint<T>(
     endpoint: &Endpoint,
     limit: Duration,
+    tls: &TlsContext,
     call: impl Future<Output = Result<Response<T>, Status>>,
 ) -> ProbeResult<T> {
-    match tokio::time::timeout(limit, TcpStream::connect(endpoint.to_string())).await {
+    match tokio::time::timeout(limit, tls.networks().connect(endpoint, None)).await {
         Ok(Ok(_listens)) => {}
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return ProbeResult::Refused,
         Ok(Err(_)) | Err(_) => return ProbeResult::Unreachable,

@@ -71,7 +71,8 @@ pub(super) fn findings(state: &State, reports: &Reports) -> Vec<Finding> {
 /// Blames the address that is an end of all paths, and otherwise the network.
 fn finding(kind: LinkState, paths: &[&[String; 2]], owners: &BTreeMap<String, Object>) -> Finding {
     let mut counts: BTreeMap<&String, usize> = BTreeMap::new();
-    paths.iter().copied().flatten().for_each(|end| *counts.entry(end).or_default() += 1);
+    // A host that has lost its address also fails to reach itself.
+    paths.iter().copied().flat_map(BTreeSet::from_iter).for_each(|end| *counts.entry(end).or_default() += 1);
     let mut ends = Vec::from_iter(counts.keys().copied());
     ends.sort_by_key(|end| Reverse(counts[end]));
     let (is, s) = if paths.len() == 1 { ("is", "s") } else { ("are", "") };
@@ -119,6 +120,7 @@ mod tests {
         };
         assert_eq!(describe(&[["a", "b"]]), "cluster: the path between a and b is down");
         assert_eq!(describe(&[["a", "b"], ["b", "c"]]), "sds b: the paths from b to a and c are down");
+        assert_eq!(describe(&[["a", "b"], ["b", "b"], ["b", "c"]]), "sds b: the paths from b to a and c are down");
         assert_eq!(describe(&[["a", "b"], ["a", "c"], ["b", "c"]]), "cluster: 3 paths between a, b and c are down");
     }
 }
