@@ -77,6 +77,8 @@ codes! {
     /// IO would stop within a minute without a quorum, although all servers support a
     /// [grace](../guides/quorum.md#the-grace).
     GraceOff = "grace-off", "run `pflex settings set grace.length_s=4h`";
+    /// Servers cannot reach each other's control port, which the grace needs.
+    GraceAtRisk = "grace-at-risk", "open port 9100 between the servers";
     /// The leader reaches fewer than half of the servers, so a revocation waits for the others' grace to end.
     FencingDelayed = "fencing-delayed", "start the servers, or if they are switched off, run `pflex sds confirm-off`";
     /// One MDM failure loses the quorum.
@@ -129,6 +131,8 @@ codes! {
     DiskFailing = "disk-failing", "replace it with `pflex setup replace-disk` on its host";
     /// A disk reports media errors or a critical temperature.
     DiskWarning = "disk-warning", "check it with `smartctl -x`, and scrub its pool";
+    /// Blocks of a disk were damaged or unreadable, and were repaired from other replicas.
+    DiskDamaged = "disk-damaged", "scrub its pool, and replace the disk if the number grows";
     /// A disk has used 90 % of its rated endurance; a warning from 100 %.
     DiskWorn = "disk-worn", "replace it with `pflex setup replace-disk` on its host";
     /// Devices cannot be read without their server's data directory.

@@ -12,4 +12,5 @@ mod linearizability;
 mod mdm_outage;
 mod moved_disks;
 mod restarts;
+mod slow_failures;
 mod writeback;

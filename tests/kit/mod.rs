@@ -51,6 +51,10 @@ impl Drop for Daemon {
 }
 
 impl Daemon {
+    pub(crate) fn start(mut command: Command) -> Self {
+        Self(command.spawn().expect("the binary runs"))
+    }
+
     pub(crate) fn pid(&self) -> u32 {
         self.0.id()
     }
@@ -224,7 +228,7 @@ impl Cluster {
         (Daemon(command.stderr(log).spawn().expect("the binary runs")), path)
     }
 
-    fn daemon_command(&self, binary: &str, process: &str) -> Command {
+    pub(crate) fn daemon_command(&self, binary: &str, process: &str) -> Command {
         self.wait_for_killed();
         let config = self.dir().join(process).join("config.toml");
         let kind = process.trim_end_matches(|c: char| c.is_ascii_digit());

@@ -415,6 +415,7 @@ impl HealthReportTask {
                 disk: None,
                 disks: Vec::new(),
                 problems: None,
+                unreached_witness_ids: Vec::new(),
                 export_failure: pflex_common::telemetry::export_failure(),
                 volume_keys: Some(pb::VolumeKeyReport {
                     fingerprints: self.volumes.keys().fingerprints(),

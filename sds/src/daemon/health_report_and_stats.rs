@@ -46,6 +46,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
         let row = |(id, disk): (&DeviceId, &DiskInfo)| DiskReport { device_id: id.0, disk: Some(disk.clone()) };
         let disk_reports = disks.borrow_and_update().iter().map(row).collect();
         let reported = problems(&server);
+        let unreached = server.grace.rehearsal().unreached();
         let request = HealthReport {
             kind: ComponentKind::Sds.into(),
             id: server.id.0,
@@ -56,6 +57,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             disks: disk_reports,
             problems: Some(reported.clone()),
             paths: networks.reports(),
+            unreached_witness_ids: unreached.iter().map(|peer| peer.0).collect(),
             ..HealthReport::default()
         };
         let call = |connection| {
@@ -67,7 +69,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             debug!(%error, "cannot send the health report to the MDM");
         }
         let problems_changed = async {
-            while problems(&server) == reported {
+            while problems(&server) == reported && server.grace.rehearsal().unreached() == unreached {
                 tokio::time::sleep(PROBLEMS_INTERVAL).await;
             }
         };

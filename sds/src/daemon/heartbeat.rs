@@ -10,6 +10,7 @@
 //! entry, but the data threads' clocks never go back, so new tokens would otherwise arrive already expired.
 
 use std::{
+    collections::BTreeMap,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -27,7 +28,7 @@ use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{DeviceId, KeyId, LogTime, PgId},
     pb::{
-        Beat, BeatReply, ComparisonOrder, CopyWithoutRoom, DeviceBeat, KeysReply, KeysRequest,
+        Beat, BeatReply, ComparisonOrder, CopyWithoutRoom, DeviceBeat, EndedPeer, KeysReply, KeysRequest,
         liveness_client::LivenessClient,
     },
     rpc,
@@ -245,6 +246,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
     loop {
         trouble.mark_unchanged();
         let (confirmed, down) = (server.confirmed_revision(), server.down_devices());
+        let ended_peers = server.ended_peers();
         let sent_ms = now_ms();
         // Only the regular heartbeats are padded. The extra ones, which confirm cluster map changes up to fifty times a
         // second, stay small.
@@ -266,6 +268,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
             padding,
             links: server.link_reports(),
             attestation: Some(server.grace.witness().attestation().unwrap_or_default().into()),
+            ended_peers: ended_peers.clone(),
         };
         before = sent_ms;
         if heartbeats.send(heartbeat).await.is_err() {
@@ -281,6 +284,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
                 }
                 () = tokio::time::sleep(CONFIRM_POLL) => {
                     let has_news = server.down_devices() != down || trouble.has_changed().unwrap_or(false);
+                    let has_news = has_news || server.ended_peers().iter().any(|peer| !ended_peers.contains(peer));
                     if has_news || server.confirmed_revision() > confirmed {
                         break;
                     }
@@ -375,6 +379,16 @@ impl Server {
     fn down_devices(&self) -> usize {
         let now = MonotonicTime::now();
         self.devices().iter().filter(|device| device.counters.failure_reason(now).is_some()).count()
+    }
+
+    /// Returns one device of each server that seems to have ended.
+    fn ended_peers(&self) -> Vec<EndedPeer> {
+        let mut by_server = BTreeMap::new();
+        for device in self.devices().iter() {
+            by_server.extend(device.counters.ended_peers().iter().map(|peer| (peer.sds, *peer)));
+        }
+        let peers = by_server.into_values();
+        peers.map(|peer| EndedPeer { device_id: peer.device.0, incarnation: peer.incarnation.0 }).collect()
     }
 
     /// Returns the id of the newest IO token key that every data thread has, or `u32::MAX` if there are no threads.

@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ use pflex_proto::{
 };
 use tokio::{sync::mpsc, task::JoinSet};
 use tokio_util::sync::CancellationToken;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{
     ExitReason, Reload, ReopenState, SdsConfig, SdsError, Server,
@@ -42,6 +43,7 @@ use super::{
 };
 use crate::{
     publish_device_metrics,
+    store::OpenError,
     worker::{DeviceHandle, Report},
 };
 
@@ -49,6 +51,8 @@ use crate::{
 /// of every device.
 const MAX_REPORTS: usize = 4096;
 
+/// The pause between two attempts to open devices that are all locked.
+const LOCK_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for closing the devices when they must be reopened or this process has been superseded.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for handing the PGs over to other servers at shutdown.
@@ -69,7 +73,7 @@ pub(super) async fn serve(
     let process = ProcessId(uuid::Uuid::new_v4());
     let ports = Ports::bind(&config, tls).await?;
     pflex_common::readiness_signal::announce_listening();
-    let LocalState { mut identity, client, is_database_missing } = tokio::select! {
+    let LocalState { mut identity, client, is_database_missing, silent } = tokio::select! {
         () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
         loaded = LocalState::load(&config, tls, to_reinitialize) => loaded?,
     };
@@ -87,7 +91,7 @@ pub(super) async fn serve(
     let opened_at = MonotonicTime::now();
     let (cluster, id, devices::Devices { open, refused, database }, known) = tokio::select! {
         () = shutdown.cancelled() => return Ok(ExitReason::Stopped),
-        opened = open(&registration, &mut identity, is_database_missing, to_reinitialize, memory) => opened?,
+        opened = open(&registration, &mut identity, is_database_missing, silent, to_reinitialize, memory) => opened?,
     };
     telemetry::set_attribute(telemetry::CLUSTER, cluster);
     let registration::RegisteredDevices { ids, registered, generation, rows } = known;
@@ -206,6 +210,8 @@ struct LocalState {
     client: MdmClient,
     /// Devices wait for `sds_local.db`, so nothing is written to the data directory.
     is_database_missing: bool,
+    /// The disks that have not answered.
+    silent: Vec<PathBuf>,
 }
 
 impl LocalState {
@@ -220,7 +226,7 @@ impl LocalState {
             // start.
             false => MdmClient::with_members_file(name, members, config.data_dir.join(MdmClient::MEMBERS_FILE), tls),
         };
-        Ok(Self { identity, client, is_database_missing })
+        Ok(Self { identity, client, is_database_missing, silent: devices.silent })
     }
 }
 
@@ -229,17 +235,31 @@ async fn open(
     registration: &Registration<'_>,
     identity: &mut Identity,
     is_database_missing: bool,
+    mut silent: Vec<PathBuf>,
     reinitialize: &BTreeSet<DeviceUuid>,
     memory: MemoryLimit,
 ) -> Result<(ClusterId, SdsId, devices::Devices, registration::RegisteredDevices), SdsError> {
-    let context = devices::OpenContext {
-        to_reinitialize: reinitialize.clone(),
-        memory: Some(memory.budget_at_open(registration.config.devices.len())),
-        ..registration.introduce(identity).await?
-    };
-    let mut devices = devices::open_all(registration.config, &context, is_database_missing).await?;
-    let known = registration.register_devices(identity, &mut devices).await?;
-    Ok((context.cluster, context.sds, devices, known))
+    loop {
+        let context = devices::OpenContext {
+            to_reinitialize: reinitialize.clone(),
+            memory: Some(memory.budget_at_open(registration.config.devices.len())),
+            silent: std::mem::take(&mut silent),
+            ..registration.introduce(identity).await?
+        };
+        match devices::open_all(registration.config, &context, is_database_missing).await {
+            // The last write of a killed server holds the lock for as long as its disk stalls. A registration would
+            // displace a server that is still running.
+            Err(SdsError::Device { path, source: OpenError::Busy { .. } }) if !context.mdm_records.is_empty() => {
+                warn!(path = %path.display(), "waiting until the device is released");
+                tokio::time::sleep(LOCK_RETRY_DELAY).await;
+            }
+            opened => {
+                let mut devices = opened?;
+                let known = registration.register_devices(identity, &mut devices).await?;
+                return Ok((context.cluster, context.sds, devices, known));
+            }
+        }
+    }
 }
 
 fn start_devices(
@@ -277,6 +297,7 @@ fn start_tasks(
     tasks.spawn(pflex_common::links::follow_map(server.links.clone(), Node::Server(server.id), watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(super::grace::run(Arc::clone(server), watcher.clone()));
+    tasks.spawn(super::grace::rehearsal::run(Arc::clone(server), watcher.clone()));
     tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
     let (disk_sender, disks) = tokio::sync::watch::channel(devices::disk_health::Disks::new());
     tasks.spawn(devices::disk_health::run(Arc::clone(server), disk_sender));
@@ -333,9 +354,7 @@ impl StopReasons {
         let reopens = (reopen_reason.is_some() || server.restored.is_cancelled()) && !shutdown.is_cancelled();
         let stopping = async {
             let devices = server.devices();
-            for device in devices.iter() {
-                device.stop().await;
-            }
+            futures::future::join_all(devices.iter().map(DeviceHandle::stop_unless_hung)).await;
             for device in devices.iter().filter(|_| reopens) {
                 device.join().await;
             }

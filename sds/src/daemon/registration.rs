@@ -115,6 +115,7 @@ impl Registration<'_> {
             other_devices: reply.other_device_ids.into_iter().map(DeviceId).collect(),
             to_reinitialize: BTreeSet::new(),
             memory: None,
+            silent: Vec::new(),
         })
     }
 

@@ -105,7 +105,13 @@ impl Witness {
         let longest = self.terms.length + Duration::from_millis(TOKEN_LIFETIME_MS + MAX_TOKEN_LEAD_MS);
         let age = between(contact.newest, now);
         let is_needed = age < longest && (age >= ASK_AFTER || contact.expired < contact.newest);
-        is_needed.then(|| self.terms.witnesses.iter().copied().filter(|peer| *peer != self.own).collect())
+        is_needed.then(|| self.peers())
+    }
+
+    /// Returns the servers that an outage would make this one ask.
+    pub fn peers(&self) -> Vec<SdsId> {
+        let witnesses = self.terms.witnesses.iter().copied().filter(|_| !self.terms.length.is_zero());
+        witnesses.filter(|peer| *peer != self.own).collect()
     }
 
     /// Records a peer's answer to a request that was sent at `asked`.

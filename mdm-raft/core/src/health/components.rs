@@ -109,6 +109,12 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
         }
         found.push(Finding::warning(Code::DeviceSlow, object(), cause));
     }
+    // A notice, because the count never falls.
+    if let Some(blocks @ 1..) = device.faults.map(|faults| faults.all_repaired()) {
+        let cause =
+            format!("{} has lost blocks, which were repaired from other replicas: {blocks} so far", device.path);
+        found.push(Finding::notice(Code::DiskDamaged, object(), cause));
+    }
     if let Some(chunks @ 1..) = seen.unreadable_chunks.get(&id) {
         found.push(unreadable(seen, id, object(), *chunks));
     }

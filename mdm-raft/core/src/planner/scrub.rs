@@ -27,7 +27,9 @@ fn fault_command(state: &State, now: LogTime, id: DeviceId, faults: &DeviceFault
     let device = state.device(id).filter(|device| device.incarnation == faults.incarnation)?;
     let known = device.faults.as_ref();
     let due = known.is_none_or(|known| now.get().saturating_sub(known.recorded_at.get()) >= FAULT_LOG_INTERVAL_MS);
-    (due && faults.since(known).any()).then(|| {
+    // The blocks that a primary's scrub finds may be on another disk, which then reports their repair.
+    let new = DeviceFaults { scrub_bad_blocks: 0, ..faults.since(known) };
+    (due && new.any()).then(|| {
         Body::NoteDevice(proto::NoteDevice {
             device_id: id.get(),
             incarnation: faults.incarnation.get(),

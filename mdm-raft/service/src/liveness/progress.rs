@@ -19,6 +19,8 @@ pub(crate) struct ProgressReport {
     pub(crate) export_failure: String,
     /// What a server reports about its devices.
     pub(crate) problems: Option<pb::DeviceProblems>,
+    /// The active servers that a server could not ask for an attestation.
+    pub(crate) unreached_witnesses: Vec<pflex_proto::ids::SdsId>,
     /// The network paths that the process avoids.
     pub(crate) paths: Vec<pb::PathReport>,
 }

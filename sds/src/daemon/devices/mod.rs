@@ -15,6 +15,7 @@ mod reopen;
 pub(super) mod reopen_all_on_write_error;
 pub(super) mod serving_and_refused_list;
 pub(super) mod start_data_thread;
+mod stragglers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,7 @@ use std::{
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use pflex_common::durable_file;
@@ -31,7 +33,7 @@ use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid, Incar
 use self::{data_dir::ServerDatabase, known_disks::KnownDisks};
 use super::{DeviceFile, MIN_SIZE_BYTES, SdsConfig, SdsError};
 use crate::{
-    device::{FileConfig, detect_thin_provisioning, raw_disk_claim},
+    device::{ALIGNMENT, FileConfig, detect_thin_provisioning, raw_disk_claim},
     store::{
         self, FormatConfig, IfIncomplete, MemoryBudget, MetaStore, OpenError, OpenReport, Store, StoreConfig,
         Superblock,
@@ -40,6 +42,8 @@ use crate::{
 
 /// Bytes read at a time when checking whether a block device is blank.
 const BLANK_CHECK_BYTES: usize = 1 << 20;
+/// A server starts without a device that takes this much longer to open than the first. A recovery may be slow.
+const OPEN_PATIENCE: Duration = Duration::from_secs(60);
 
 /// A device that was opened successfully.
 pub(super) struct OpenDevice {
@@ -105,6 +109,13 @@ impl RefusedDevice {
         Self { file, why, incomplete: None, busy, missing, denied, needs_database, awaits_mdm: true, may_pass }
     }
 
+    /// Describes a disk that has not answered. The abandoned attempt holds the disk until it does.
+    fn silent(file: DeviceFile) -> Self {
+        let why = format!("device {} is refused: its disk does not answer", file.path.display());
+        let error = busy_error(&file);
+        Self { why, ..Self::new(file, &error) }
+    }
+
     /// Whether a missing disk has appeared, or a busy one was released. May block.
     pub(super) fn has_become_available(&self) -> bool {
         let path = &self.file.path;
@@ -116,6 +127,10 @@ impl RefusedDevice {
         };
         (self.missing && path.exists() && !self.file.leads_to_volume()) || (self.busy && is_released())
     }
+}
+
+fn busy_error(file: &DeviceFile) -> SdsError {
+    SdsError::Device { path: file.path.clone(), source: OpenError::Busy { path: file.path.clone() } }
 }
 
 const fn is_missing(error: &SdsError) -> bool {
@@ -154,6 +169,8 @@ pub(super) struct OpenContext {
     pub(super) to_reinitialize: BTreeSet<DeviceUuid>,
     /// The memory of each device while it is opened; `None` for the store's default.
     pub(super) memory: Option<MemoryBudget>,
+    /// Disks that are not tried, because they have not answered.
+    pub(super) silent: Vec<PathBuf>,
 }
 
 impl OpenContext {
@@ -205,36 +222,31 @@ pub(super) async fn open_all(
         false => ServerDatabase::open(&path),
     });
     let database = opening.await.expect("opening the database does not panic");
-    let opening: Vec<_> = config
-        .devices
-        .iter()
-        .map(|device| {
-            let (device, database, context) = (device.clone(), database.clone(), context.clone());
-            tokio::task::spawn_blocking(move || {
-                let opened = database.open_device(&device, &context);
-                (device, opened)
-            })
-        })
-        .collect();
+    let (silent, tried): (Vec<_>, Vec<_>) = config.devices.iter().partition(|file| context.silent.contains(&file.path));
+    let open = |file: &&DeviceFile| {
+        let (file, database, context) = ((*file).clone(), database.clone(), context.clone());
+        tokio::task::spawn_blocking(move || database.open_device(&file, &context))
+    };
+    // A new server waits for its formats.
+    let can_serve = |opened: &Result<_, _>| opened.is_ok() && !context.mdm_records.is_empty();
+    let opened = stragglers::join_within(tried.iter().map(open).collect(), OPEN_PATIENCE, can_serve).await;
     let mut devices = Devices { open: Vec::new(), refused: Vec::new(), database };
     let mut first = None;
-    for opening in opening {
-        match opening.await.expect("opening a device does not panic") {
-            (file, Ok((store, opened))) => devices.open.push(OpenDevice { file, store, opened }),
-            (file, Err(error)) => {
-                let refused = RefusedDevice::new(file, &error);
-                let path = refused.file.path.display();
-                tracing::error!(
-                    %path, why = refused.why,
-                    "device refused and left untouched: this server cannot use it"
-                );
-                devices.refused.push(refused);
-                // Among the devices' errors, report a missing disk first: its exit status makes systemd restart the
-                // server.
-                if first.is_none() || is_missing(&error) {
-                    first = Some(error);
-                }
+    for (file, opened) in tried.into_iter().zip(opened).chain(silent.into_iter().map(|file| (file, None))) {
+        let (refused, error) = match opened {
+            Some(Ok((store, opened))) => {
+                devices.open.push(OpenDevice { file: file.clone(), store, opened });
+                continue;
             }
+            Some(Err(error)) => (RefusedDevice::new(file.clone(), &error), error),
+            None => (RefusedDevice::silent(file.clone()), busy_error(file)),
+        };
+        let path = file.path.display();
+        tracing::error!(%path, why = refused.why, "device refused and left untouched: this server cannot use it");
+        devices.refused.push(refused);
+        // Among the devices' errors, report a missing disk first: its exit status makes systemd restart the server.
+        if first.is_none() || is_missing(&error) {
+            first = Some(error);
         }
     }
     let Some(first) = first.filter(|_| devices.open.is_empty()) else { return Ok(devices) };
@@ -312,6 +324,7 @@ pub(super) fn open_one(
         if device.known.is_some() {
             return Err(refused(OpenError::Replaced));
         }
+        check_block_sizes(&device.path)?;
         check_backing_storage(device)?;
         tracing::info!(path = %device.path.display(), "formatting a blank block device");
         let format = new_format(device, cluster, sds);
@@ -358,6 +371,7 @@ pub fn check_new_device(device: &DeviceFile) -> Result<(), SdsError> {
     let refused = |source| SdsError::Device { path: path.clone(), source };
     let not_ready = |what: &str| Err(refused(OpenError::NotReady { what: what.to_owned() }));
     if raw_disk_claim::is_block_device(path) {
+        check_block_sizes(path)?;
         if !is_blank(path).map_err(refused)? {
             return not_ready("it holds data; name a blank disk, or zero its first 4 MiB and its last MiB");
         }
@@ -373,6 +387,24 @@ pub fn check_new_device(device: &DeviceFile) -> Result<(), SdsError> {
         return Err(refused(OpenError::Missing));
     }
     check_backing_storage(device)
+}
+
+/// Refuses a raw disk on which a write of one block would rewrite its neighbours.
+fn check_block_sizes(disk: &Path) -> Result<(), SdsError> {
+    let sector_bytes = File::open(disk).ok().and_then(|disk| rustix::fs::ioctl_blksszget(disk).ok());
+    match describe_large_blocks(sector_bytes.unwrap_or_default() as usize, rustix::param::page_size()) {
+        Some(what) => Err(SdsError::Device { path: disk.to_owned(), source: OpenError::NotReady { what } }),
+        None => Ok(()),
+    }
+}
+
+fn describe_large_blocks(sector_bytes: usize, page_bytes: usize) -> Option<String> {
+    let sizes = [
+        ("its sectors", sector_bytes, "format the disk with smaller ones"),
+        ("this kernel's pages", page_bytes, "boot a kernel with smaller ones"),
+    ];
+    let (what, bytes, remedy) = sizes.into_iter().find(|(_, bytes, _)| *bytes > ALIGNMENT)?;
+    Some(format!("{what} have {} KiB, but a server supports at most 4 KiB; {remedy}", bytes >> 10))
 }
 
 /// Refuses to create a device on storage that cannot guarantee its space, unless `allow_thin` is set.

@@ -167,6 +167,30 @@ async fn a_server_waits_for_its_only_disk_unless_it_is_new_or_may_be_running_twi
     assert!(open_all(&config(dir.path(), vec![absent, device(dir.path())]), &known, false).await.is_err());
 }
 
+#[tokio::test]
+async fn a_silent_disk_is_left_alone_until_its_attempt_has_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let named = |name| DeviceFile { path: dir.path().join(name), ..device(dir.path()) };
+    let config = config(dir.path(), vec![named("hung"), named("healthy")]);
+    drop(open_all(&config, &open_context(1), false).await.unwrap());
+    let attempt = File::open(&config.devices[0].path).unwrap();
+    attempt.lock().unwrap();
+    let context = OpenContext { silent: vec![config.devices[0].path.clone()], ..open_context(1) };
+    let devices = open_all(&config, &context, false).await.unwrap();
+    let ([open], [refused]) = (&devices.open[..], &devices.refused[..]) else { panic!("{:?}", devices.refused) };
+    assert_eq!(open.file.path, config.devices[1].path);
+    assert!(refused.why.ends_with("does not answer") && !refused.has_become_available(), "{refused:?}");
+    attempt.unlock().unwrap();
+    assert!(refused.has_become_available());
+}
+
+#[test]
+fn sectors_and_pages_over_4_kib_are_refused() {
+    assert_eq!([512, 4096].map(|sector| describe_large_blocks(sector, 4096)), [None, None]);
+    assert!(describe_large_blocks(16 << 10, 4096).unwrap().starts_with("its sectors have 16 KiB"));
+    assert!(describe_large_blocks(512, 64 << 10).unwrap().starts_with("this kernel's pages have 64 KiB"));
+}
+
 #[test]
 fn a_file_that_has_shrunk_is_refused_with_the_size_that_it_needs() {
     let dir = tempfile::tempdir().unwrap();

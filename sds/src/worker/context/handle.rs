@@ -133,6 +133,8 @@ pub(crate) struct DeviceCounters {
     unreadable_examples: Mutex<Vec<ChunkId>>,
     /// The PGs whose primary is here, and that answer nothing.
     stalled_pgs: Mutex<Vec<StalledPg>>,
+    /// The devices of other servers that have closed their connections, and refuse new ones (safety rule S8).
+    ended_peers: Mutex<Vec<Member>>,
     /// The results of comparisons that the leader has not recorded yet.
     comparisons: Mutex<Vec<pflex_proto::pb::Comparison>>,
     /// The cluster map revision up to which revocations of access have taken effect here: requests that were admitted
@@ -169,6 +171,10 @@ impl DeviceCounters {
             || self.has_pending_changes()
             || self.row_wait() > DISK_SLOW_THRESHOLD
             || self.meter.oldest_in_flight(now).is_some_and(|age| age > DISK_SLOW_THRESHOLD)
+    }
+
+    pub(crate) fn ended_peers(&self) -> MutexGuard<'_, Vec<Member>> {
+        self.ended_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn set_held_frames(&self, frames: usize, longest_wait: Duration) {
@@ -321,6 +327,18 @@ impl DeviceHandle {
         self.send(Command::Stop(done)).await;
         // An error means that the device's data thread had already ended.
         drop(ended.await);
+    }
+
+    /// Like [`Self::stop`], but does not wait for a disk that hangs.
+    pub(crate) async fn stop_unless_hung(&self) {
+        let is_hung =
+            || self.counters.meter.oldest_in_flight(MonotonicTime::now()).is_some_and(|age| age > DISK_HANG_TIMEOUT);
+        let mut stopping = std::pin::pin!(self.stop());
+        while tokio::time::timeout(DISK_SLOW_THRESHOLD, &mut stopping).await.is_err() {
+            if is_hung() {
+                return tracing::warn!(device = %self.own.device, "not waiting for a device whose disk hangs");
+            }
+        }
     }
 
     /// Whether the device's data thread has ended.

@@ -52,9 +52,21 @@ impl DeadPeerDetector {
     }
 
     /// Stops suspecting that a peer device is dead, because it has connected again.
-    pub(crate) fn clear_suspicion(&mut self, member: Member) {
+    pub(crate) fn clear_suspicion(&mut self, env: &Env, member: Member) {
         self.probes.remove(&member.device);
-        self.refused.remove(&member.device);
+        if self.refused.remove(&member.device).is_some() {
+            self.publish(env);
+        }
+    }
+
+    /// Tells the heartbeats of the peers that seem to have ended, until the leader has declared them down.
+    fn publish(&self, env: &Env) {
+        let is_up = |member: &Member| {
+            let is_registered =
+                env.map.devices.get(&member.device).is_some_and(|it| it.incarnation == member.incarnation);
+            is_registered && env.map.is_device_up(member.device)
+        };
+        *env.counters.ended_peers() = self.refused.values().copied().filter(is_up).collect();
     }
 
     fn start_probe(&mut self, member: Member, at: Endpoint) {
@@ -110,6 +122,7 @@ impl DeadPeerDetector {
 
     /// Combines the map with this device's own probes to end the leases of dead peers.
     pub(crate) fn end_leases_of_dead_peers(&self, env: &Env, pgs: &mut PgTable) {
+        self.publish(env);
         let mut changed = false;
         let map = &env.map;
         for (id, device) in map.devices.iter() {

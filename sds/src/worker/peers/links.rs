@@ -338,14 +338,14 @@ impl Links {
                 }
             }
             RemoteEnd::Lease(member) => {
-                cx.dead_peers.clear_suspicion(member);
+                cx.dead_peers.clear_suspicion(cx.env, member);
                 if let Some((_, old)) = self.leases.insert(member.device, (member, id)) {
                     self.close(cx.env, cx.connections, cx.pgs, old);
                 }
                 cx.renewal.schedule();
             }
             RemoteEnd::Replication(member) => {
-                cx.dead_peers.clear_suspicion(member);
+                cx.dead_peers.clear_suspicion(cx.env, member);
                 // Close the old link first, so that the replication cores learn that its messages may have been lost.
                 if let Some((_, old)) = self.replication.get(&member.device).copied() {
                     self.close(cx.env, cx.connections, cx.pgs, old);

@@ -19,6 +19,7 @@ pub(super) const KINDS: &[NemesisKind] = &[
     kind!("pause-follower", process::pause_follower, needs_hosts: false, "freezes an MDM until all views show that"),
     kind!("kill-majority", process::kill_majority, needs_hosts: false, "ends the quorum until all views show that"),
     kind!("kill-server", process::kill_server, needs_hosts: false, "kills a storage server"),
+    kind!("kill-leader-host", process::kill_leader_host, needs_hosts: false, "kills the MDM leader and a server"),
     kind!("pause-server", process::pause_server, needs_hosts: false, "freezes a storage server"),
     kind!("kill", process::kill, needs_hosts: false, "kills a server, a client, a minority of MDMs, or several"),
     kind!("pause", process::pause, needs_hosts: false, "freezes a server, a client, a minority of MDMs, or several"),

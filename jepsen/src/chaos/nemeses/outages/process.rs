@@ -47,6 +47,12 @@ pub(super) fn kill_server(round: &mut Round<'_>) -> Result<(), ClusterError> {
     kill_these(round, &[server])
 }
 
+pub(super) fn kill_leader_host(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let leader = steps::leader(round.cluster)?;
+    let server = steps::any(round, Role::Sds);
+    kill_these(round, &[leader, server])
+}
+
 pub(super) fn pause_server(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let server = steps::any(round, Role::Sds);
     pause_these(round, &[server])

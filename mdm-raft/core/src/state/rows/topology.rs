@@ -169,6 +169,7 @@ const fn faults_row(faults: DeviceFaults) -> proto::DeviceFaults {
         unreadable_blocks: faults.unreadable_blocks,
         scrub_bad_blocks: faults.scrub_bad_blocks,
         scrub_mismatches: faults.scrub_mismatches,
+        repaired_earlier: faults.repaired_earlier,
         noted_log_ms: faults.recorded_at.get(),
     }
 }
@@ -180,6 +181,7 @@ const fn faults(row: proto::DeviceFaults) -> DeviceFaults {
         unreadable_blocks: row.unreadable_blocks,
         scrub_bad_blocks: row.scrub_bad_blocks,
         scrub_mismatches: row.scrub_mismatches,
+        repaired_earlier: row.repaired_earlier,
         recorded_at: LogTime(row.noted_log_ms),
     }
 }

@@ -64,6 +64,7 @@ impl Api {
             reported.extend(crate::api::alerts::findings(self));
             reported.extend(self.link_findings(state));
             reported.extend(self.grace().findings(state));
+            reported.extend(super::witnesses::finding(state, self.reports()));
             reported.extend(super::paths::findings(state, self.reports()));
             let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
             reported.extend(problems);

@@ -37,6 +37,8 @@ const MAX_QUEUED_REPLIES: usize = 4;
 /// The maximum number of out-of-space replicas accepted per device and heartbeat. The rest follow once these are
 /// handled.
 const MAX_NO_SPACE_PER_DEVICE: usize = 64;
+/// Further servers that end together with the leader are found by the heartbeat timeout.
+const MAX_ENDED_PEERS: usize = 64;
 /// The minimum interval between a client's health reports. It grows by 1 ms per client beyond 1,000, which caps the
 /// total at 1,000 reports per second.
 const MIN_REPORT_MS: u64 = 1_000;
@@ -126,6 +128,12 @@ impl LivenessService for Api {
             Kind::Mdm => ProgressReport { disk: report.disk, ..ProgressReport::default() },
             Kind::Sds => ProgressReport {
                 problems: report.problems.map(super::device_problems::bounded),
+                unreached_witnesses: report
+                    .unreached_witness_ids
+                    .into_iter()
+                    .take(MAX_UNREACHABLE)
+                    .map(SdsId)
+                    .collect(),
                 ..ProgressReport::default()
             },
             Kind::Mgmt => ProgressReport::default(),
@@ -328,7 +336,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
             unreadable_blocks: device.unreadable_blocks,
             scrub_bad_blocks: device.scrub_bad_blocks,
             scrub_mismatches: device.scrub_mismatches,
-            recorded_at: LogTime(0),
+            ..DeviceFaults::default()
         },
         scrub: ReportedScrub {
             pass: device.scrub_pass,
@@ -352,6 +360,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
             replicas.filter_map(|replica| Some((replica.pg.as_ref()?.into(), DeviceId(replica.device_id)))).collect()
         },
     };
+    let ended_peers = heartbeat.ended_peers.iter().take(MAX_ENDED_PEERS);
     Ok(ParsedHeartbeat {
         sds: SdsId(heartbeat.sds_id),
         process,
@@ -359,6 +368,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
         newest_key: KeyId(heartbeat.newest_key_id),
         devices: heartbeat.devices.into_iter().map(device).collect(),
         unanswered: Duration::from_millis(heartbeat.unanswered_ms),
+        ended_peers: ended_peers.map(|peer| (DeviceId(peer.device_id), Incarnation(peer.incarnation))).collect(),
     })
 }
 

@@ -15,3 +15,4 @@ pub(super) mod stalls;
 mod status;
 mod telemetry;
 pub(super) mod vitals;
+mod witnesses;

@@ -73,6 +73,8 @@ pub(crate) struct ParsedHeartbeat {
     pub(crate) devices: Vec<DeviceHeartbeat>,
     /// How long the SDS has had no reply from the leader; zero if replies arrive.
     pub(crate) unanswered: Duration,
+    /// Devices of other servers that have closed their connections to the SDS, and refuse new ones.
+    pub(crate) ended_peers: Vec<(DeviceId, Incarnation)>,
 }
 
 /// What the replicated metadata records about an SDS, as input to failure detection.
@@ -147,6 +149,7 @@ struct Entry {
     applied: Revision,
     newest_key: KeyId,
     devices: BTreeMap<DeviceId, DeviceEntry>,
+    ended_peers: Vec<(DeviceId, Incarnation)>,
 }
 
 /// The heartbeat state of all SDSs. Empty on followers.
@@ -184,6 +187,7 @@ impl Tracker {
         entry.refused = false;
         entry.applied = entry.applied.max(heartbeat.applied);
         entry.newest_key = heartbeat.newest_key;
+        entry.ended_peers.clone_from(&heartbeat.ended_peers);
         entry.devices.retain(|id, _| heartbeat.devices.iter().any(|device| device.device == *id));
         for device in &heartbeat.devices {
             entry.devices.entry(device.device).or_insert_with(|| DeviceEntry::new(device, now)).update(device, now);
@@ -378,6 +382,7 @@ impl Tracker {
         }
         let registered: BTreeSet<SdsId> = servers.iter().map(|row| row.sds).collect();
         self.entries.retain(|sds, _| registered.contains(sds));
+        let ended: BTreeSet<_> = self.recent_entries(now).flat_map(|entry| &entry.ended_peers).copied().collect();
         let (mut verdicts, mut silent, mut near_timeout) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
         for row in servers {
             let entry = self.entries.entry(row.sds).or_insert_with(|| Entry::new(row.process, now));
@@ -389,7 +394,8 @@ impl Tracker {
                 entry.last_contact = now;
                 entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
             }
-            if row.is_awaited && !entry.has_heartbeat && entry.has_timed_out(now, thresholds) {
+            let is_seen_ended = || row.alive && row.devices.iter().any(|it| ended.contains(&(it.0, it.1)));
+            if !entry.has_heartbeat && (is_seen_ended() || (row.is_awaited && entry.has_timed_out(now, thresholds))) {
                 // The server process ended before this leadership began, so there is no heartbeat stream that could
                 // break. Treat it as broken.
                 entry.broken.get_or_insert(now);
@@ -435,6 +441,7 @@ impl Entry {
             applied: Revision(0),
             newest_key: KeyId(0),
             devices: BTreeMap::new(),
+            ended_peers: Vec::new(),
         }
     }
 

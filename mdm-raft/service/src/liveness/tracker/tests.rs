@@ -86,6 +86,33 @@ fn parsed_heartbeat(completed_ios: u64, waiting: bool) -> ParsedHeartbeat {
         newest_key: KeyId(1),
         devices: vec![device],
         unanswered: Duration::ZERO,
+        ended_peers: Vec::new(),
+    }
+}
+
+#[test]
+fn a_new_leader_takes_a_peers_word_for_the_stream_that_it_never_had() {
+    let start = Instant::now();
+    let at = |ms| start + Duration::from_millis(ms);
+    let thresholds = Thresholds::from_settings(&Settings::default());
+    let peer = RegisteredSds { sds: SdsId(2), devices: Vec::new(), ..registered_sds(true).remove(0) };
+    let servers = [registered_sds(true).remove(0), peer];
+    for case in 0..8 {
+        let [is_heard, is_current, refuses] = [1, 2, 4].map(|bit| case & bit != 0);
+        let mut tracker = Tracker::default();
+        if is_heard {
+            tracker.record_heartbeat(at(0), ONE, &parsed_heartbeat(0, false));
+        }
+        let ended_peers = vec![(DeviceId(1), Incarnation(is_current.into()))];
+        let word = ParsedHeartbeat { sds: SdsId(2), devices: Vec::new(), ended_peers, ..parsed_heartbeat(0, false) };
+        tracker.record_heartbeat(at(0), StreamId(2), &word);
+        assert_eq!(tracker.scan(at(0), &servers, &thresholds, false).verdicts, []);
+        if refuses {
+            tracker.record_connection_refused(SdsId(1), process(1));
+        }
+        let verdicts = tracker.scan(at(200), &servers, &thresholds, false).verdicts;
+        let is_dead = matches!(verdicts[..], [LivenessVerdict::Down { sds: SdsId(1), proven: true, .. }]);
+        assert_eq!((is_dead, verdicts.len()), if !is_heard && is_current && refuses { (true, 1) } else { (false, 0) });
     }
 }
 

@@ -8,11 +8,12 @@ use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
 use pflex_proto::ids::{ClusterGeneration, ClusterId, DeviceId, DeviceUuid};
 
-use super::{OpenContext, local_db, open_one};
+use super::{OpenContext, local_db, open_one, stragglers};
 use crate::{
     daemon::{DeviceFile, SdsConfig, SdsError},
     device::FileConfig,
@@ -22,9 +23,17 @@ use crate::{
     },
 };
 
-/// The superblocks of the configured devices that have registered before.
+/// A disk that takes this much longer than another to show its superblock is taken for hung.
+const INSPECT_PATIENCE: Duration = Duration::from_secs(5);
+
+/// What the configured devices say before they are opened.
 #[derive(Debug, Default)]
-pub(in crate::daemon) struct UsedDevices(Vec<Superblock>);
+pub(in crate::daemon) struct UsedDevices {
+    /// Of those that have registered before.
+    superblocks: Vec<Superblock>,
+    /// The disks that have not answered.
+    pub(in crate::daemon) silent: Vec<PathBuf>,
+}
 
 impl UsedDevices {
     /// Reads all devices at once, because each busy disk takes seconds.
@@ -33,20 +42,29 @@ impl UsedDevices {
             let path = device.path.clone();
             tokio::task::spawn_blocking(move || superblock(&path))
         };
-        let found = futures::future::join_all(config.devices.iter().map(read)).await;
-        let found = found.into_iter().filter_map(|found| found.expect("inspecting a device does not panic"));
-        Self(found.filter(|superblock| superblock.device != DeviceId(0)).collect())
+        let reads = config.devices.iter().map(read).collect();
+        let found = stragglers::join_within(reads, INSPECT_PATIENCE, Option::is_some).await;
+        let mut devices = Self::default();
+        for (device, found) in config.devices.iter().zip(found) {
+            match found {
+                Some(superblock) => devices.superblocks.extend(superblock.filter(|it| it.device != DeviceId(0))),
+                None => devices.silent.push(device.path.clone()),
+            }
+        }
+        devices
     }
 
     /// Returns the cluster of most devices, so that one disk from elsewhere does not stop the server.
     pub(in crate::daemon) fn cluster(&self) -> Option<ClusterId> {
-        let count = |cluster: &ClusterId| self.0.iter().filter(|superblock| superblock.cluster == *cluster).count();
-        self.0.iter().rev().map(|superblock| superblock.cluster).max_by_key(count)
+        let count =
+            |cluster: &ClusterId| self.superblocks.iter().filter(|superblock| superblock.cluster == *cluster).count();
+        self.superblocks.iter().rev().map(|superblock| superblock.cluster).max_by_key(count)
     }
 
     /// Returns the newest generation that a device of `cluster` has stored; `None` if none is self-contained.
     pub(in crate::daemon) fn generation(&self, cluster: ClusterId) -> Option<ClusterGeneration> {
-        let own = self.0.iter().filter(|superblock| superblock.cluster == cluster && superblock.self_contained);
+        let own =
+            self.superblocks.iter().filter(|superblock| superblock.cluster == cluster && superblock.self_contained);
         own.map(|superblock| superblock.cluster_generation).max()
     }
 
@@ -54,7 +72,7 @@ impl UsedDevices {
     pub(in crate::daemon) fn miss_database(&self, config: &SdsConfig, to_reinitialize: &BTreeSet<DeviceUuid>) -> bool {
         let waits =
             |superblock: &Superblock| has_rows_in_database(superblock) && !to_reinitialize.contains(&superblock.uuid);
-        self.0.iter().any(waits) && !local_db(config).exists()
+        self.superblocks.iter().any(waits) && !local_db(config).exists()
     }
 }
 

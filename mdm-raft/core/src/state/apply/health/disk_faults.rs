@@ -19,9 +19,16 @@ impl feature::Health {
         note: &proto::NoteDevice,
     ) -> Effect {
         let id = DeviceId(note.device_id);
+        let before = self.devices.get(id).and_then(|device| device.faults).unwrap_or_default();
+        let repaired_earlier = match before.incarnation == Incarnation(note.incarnation) {
+            // MDMs from before content checks keep no such count.
+            false if self.has_content_checks() => before.all_repaired(),
+            _ => before.repaired_earlier,
+        };
         let faults = DeviceFaults {
             incarnation: Incarnation(note.incarnation),
             repaired_blocks: note.repaired_blocks,
+            repaired_earlier,
             unreadable_blocks: note.unreadable_blocks,
             scrub_bad_blocks: note.scrub_bad_blocks,
             scrub_mismatches: note.scrub_mismatches,

@@ -44,6 +44,8 @@ pub struct DeviceFaults {
     pub incarnation: Incarnation,
     /// The device's unreadable blocks that were repaired from another replica.
     pub repaired_blocks: u64,
+    /// Those that its earlier incarnations repaired.
+    pub repaired_earlier: u64,
     /// The device's count of reads of blocks that no replica could read.
     pub unreadable_blocks: u64,
     /// Blocks that this device's scrubs found unreadable on any replica.
@@ -72,6 +74,11 @@ impl DeviceFaults {
     /// Returns whether any of the device's disk fault counters is non-zero.
     pub const fn any(&self) -> bool {
         self.repaired_blocks + self.unreadable_blocks + self.scrub_bad_blocks + self.scrub_mismatches > 0
+    }
+
+    /// Returns how many blocks of the device were ever repaired.
+    pub const fn all_repaired(&self) -> u64 {
+        self.repaired_earlier.saturating_add(self.repaired_blocks)
     }
 
     /// Returns whether the device's disk faults mean that data was lost or replicas diverged.

@@ -55,6 +55,29 @@ fn last(world: &World) -> (Severity, String) {
 }
 
 #[test]
+fn the_disk_that_lost_blocks_is_named_for_good_and_the_one_that_found_them_is_not() {
+    let mut world = with_two();
+    world.ok(super::content_checks::begin());
+    let mut disks = disk_reports(0, [false; 2], 0);
+    disks.get_mut(&DeviceId(1)).unwrap().0.repaired_blocks = 512;
+    disks.get_mut(&DeviceId(2)).unwrap().0.scrub_bad_blocks = 512;
+    let [note] = &scrub::commands(&world.state, LogTime(0), &disks)[..] else { panic!("only one disk is damaged") };
+    world.ok(note.clone());
+    world.ok(crate::state::tests::testing::world::register_sds(1, 9, 2));
+    world.ok(Body::NoteDevice(proto::NoteDevice {
+        device_id: 1,
+        incarnation: 2,
+        repaired_blocks: 1,
+        ..Default::default()
+    }));
+    let mut findings = world.assess(&Default::default());
+    findings.retain(|finding| finding.code == pflex_proto::health::Code::DiskDamaged);
+    let [finding] = &findings[..] else { panic!("{findings:?}") };
+    assert!(finding.object.to_string().contains("1 of sds s1") && finding.cause.ends_with("513 so far"), "{finding:?}");
+    assert!(world.reloaded() == world.state);
+}
+
+#[test]
 fn a_pool_is_scrubbed_when_it_is_due_and_once_at_a_time() {
     let mut world = with_two();
     let idle = disk_reports(0, [false; 2], 0);

@@ -1,6 +1,8 @@
 //! Serves and collects the attestations by which IO continues without a leader (safety rule S41). The decisions are in
 //! [`pflex_common::grace`].
 
+pub(super) mod rehearsal;
+
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -37,11 +39,16 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Grace {
     cluster: ClusterId,
     witness: Mutex<Witness>,
+    rehearsal: Mutex<rehearsal::Rehearsal>,
 }
 
 impl Grace {
     pub(super) fn new(cluster: ClusterId, own: SdsId, generation: ClusterGeneration) -> Self {
-        Self { cluster, witness: Mutex::new(Witness::new(own, generation)) }
+        Self { cluster, witness: Mutex::new(Witness::new(own, generation)), rehearsal: Mutex::default() }
+    }
+
+    pub(super) fn rehearsal(&self) -> MutexGuard<'_, rehearsal::Rehearsal> {
+        self.rehearsal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn witness(&self) -> MutexGuard<'_, Witness> {
@@ -117,11 +124,16 @@ fn connect(server: &Server, map: &Watcher, peers: &[SdsId], mut before: Channels
 }
 
 async fn ask(server: &Server, peer: SdsId, channel: Channel) {
-    let request = AttestRequest { cluster_id: server.grace.cluster.as_bytes().to_vec(), sds_id: peer.0 };
-    let (mut client, asked) = (WitnessClient::new(channel), MonotonicTime::now());
-    if let Ok(Ok(answer)) = tokio::time::timeout(ASK_TIMEOUT, client.attest(request)).await {
-        server.grace.witness().record(peer, answer.into_inner().into(), asked);
+    let asked = MonotonicTime::now();
+    if let Some(attestation) = attestation_of(server, peer, channel).await {
+        server.grace.witness().record(peer, attestation.into(), asked);
     }
+}
+
+async fn attestation_of(server: &Server, peer: SdsId, channel: Channel) -> Option<pb::Attestation> {
+    let request = AttestRequest { cluster_id: server.grace.cluster.as_bytes().to_vec(), sds_id: peer.0 };
+    let answer = tokio::time::timeout(ASK_TIMEOUT, WitnessClient::new(channel).attest(request)).await;
+    Some(answer.ok()?.ok()?.into_inner())
 }
 
 /// Logs each change of whether the grace is used, which it returns.
