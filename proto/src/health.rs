@@ -35,6 +35,8 @@ codes! {
     NoQuorum = "no-quorum", "start the missing MDMs; if they are lost for good, run `pflex mdm recover`";
     /// No MDM leader is known or reachable.
     NoLeader = "no-leader", "check that a majority of the MDMs runs, and the network between them";
+    /// The leader reaches no server, although clients do. It [stands aside](../guides/quorum.md#the-grace).
+    LeaderIsolated = "leader-isolated", "repair the network between the MDMs and the servers";
     /// The servers hear no leader, and serve IO on their [grace](../guides/quorum.md#the-grace).
     IoOnGrace = "io-on-grace", "restore the quorum, and restart no server meanwhile";
     /// Without a quorum, IO stops when its tokens expire, or after their grace.

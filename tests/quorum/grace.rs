@@ -14,7 +14,7 @@ use crate::{
         },
         stderr,
     },
-    quorum::finding,
+    quorum::{finding, wait_for_event},
 };
 
 const CHUNKS: u64 = 16;
@@ -38,7 +38,12 @@ fn io_outlives_the_mdms_a_paused_server_and_a_restart_of_the_client() {
         overwrite_and_check(&mut before, stamp);
         std::thread::sleep(Duration::from_secs(5));
     }
-    assert!(finding(&cluster, "io-on-grace")["cause"].to_string().contains("for another 3h"));
+    let cause = || finding(&cluster, "io-on-grace")["cause"].to_string();
+    assert!(cause().contains("for another 3h"));
+    eventually("the client says that its IO flows", || cause().contains("no client's IO waits").then_some(()));
+    eventually("status does not wait for a leader", || {
+        stderr(&cluster.run("status", &[])).contains("none accepts a connection").then_some(())
+    });
 
     // These wait before they are ordered: for space, and for the rest of their block.
     for chunk in CHUNKS..2 * CHUNKS {
@@ -49,11 +54,15 @@ fn io_outlives_the_mdms_a_paused_server_and_a_restart_of_the_client() {
     cluster.signal("sds1", Signal::STOP);
     std::thread::scope(|scope| {
         scope.spawn(|| overwrite_and_check(&mut before, 100));
-        std::thread::sleep(Duration::from_secs(8));
+        let blocked = finding(&cluster, "io-blocked");
         cluster.signal("sds1", Signal::CONT);
+        assert!(blocked["object"] == "sdc sdc1" && blocked["cause"].to_string().contains("volume demo"), "{blocked}");
     });
 
     cluster.kill("sdc1");
+    eventually("a silent client is not said to work", || {
+        cause().contains("whether IO continues on sdc1").then_some(())
+    });
     let _client = cluster.start_daemon("sdc1");
     let open = || NbdClient::open(cluster.at(8005), "demo", TIMEOUT).ok();
     let mut after = eventually("the client exports the volume again", open);
@@ -65,6 +74,8 @@ fn io_outlives_the_mdms_a_paused_server_and_a_restart_of_the_client() {
         overwrite_and_check(&mut after, 102);
         cluster.run("status --check --timeout 3s", &[]).status.success().then_some(())
     });
+    wait_for_event(&cluster, "grace.end", "relied on the grace of 4h");
+    assert_eq!(cluster.expect(0, "event list").matches("relied on the grace").count(), 1);
 }
 
 #[test]

@@ -4,6 +4,7 @@
 //! are its methods. `examples/handover.rs` shows both.
 
 mod call;
+pub mod client_io;
 mod events;
 pub mod grace;
 pub mod keys;

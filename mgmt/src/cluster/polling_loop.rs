@@ -211,9 +211,9 @@ impl Monitor {
     }
 
     async fn handle_poll_failure(&self, caller: &Caller, why: String) {
-        let servers = self.view().poll.as_ref().map(|poll| (&poll.status).into()).unwrap_or_default();
-        let ((), on_grace) = tokio::join!(self.report_silence(caller, why), grace::finding(servers, caller.tls()));
-        let Some(reason) = on_grace else { return };
+        let contacts = self.view().poll.as_ref().map(|poll| (&poll.status).into()).unwrap_or_default();
+        let ((), on_grace) = tokio::join!(self.report_silence(caller, why), grace::findings(contacts, caller.tls()));
+        let Some(reason) = on_grace.first() else { return };
         let (severity, text) = (Severity::parse(&reason.severity), format!("{}; {}", reason.cause, reason.remedy));
         let finding = Finding { rule: Rule::Grace, object: "cluster".into(), severity, text };
         let mut tracker = self.tracker.lock().await;
@@ -221,7 +221,7 @@ impl Monitor {
         self.update_view(|view| {
             view.alerts = tracker.open_alerts();
             if let Some(poll) = &mut view.poll {
-                grace::add_to(&mut Arc::make_mut(poll).status, reason);
+                grace::add_to(&mut Arc::make_mut(poll).status, on_grace);
             }
         });
         self.record_changes(&tracker, change.into_iter().collect()).await;

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use pflex_common::map::Watcher;
+use pflex_common::mdm::MdmClient;
 use pflex_common::net::Incoming;
 use pflex_common::shutdown::Shutdown;
 use pflex_common::telemetry::http_pages::{Health as HealthChecks, Pages};
@@ -133,6 +135,8 @@ pub(super) struct Management {
     pub(super) is_leaderless: Arc<AtomicBool>,
     pub(super) started: Instant,
     pub(super) unreachable: watch::Receiver<UnreachableServers>,
+    pub(super) map: Watcher,
+    pub(super) mdm: MdmClient,
 }
 
 impl Management {
@@ -190,6 +194,11 @@ impl Management {
             ..Default::default()
         };
         let (throttle, limits) = (&usage.throttle, usage.throttle.limits());
+        let is_limited = limits.iops > 0 || limits.bandwidth > 0;
+        let blocked = self.attachments.long_disconnection(spec.id).or_else(|| statistics.long_wait());
+        // The wait of a limited mapping includes its throttling.
+        let blocked = blocked.or_else(|| statistics.unanswered().filter(|_| !is_limited));
+        let (blocked_for, blocked_why) = blocked.unwrap_or_default();
         VolumeStats {
             latencies: vec![
                 latency("read", &usage.reads),
@@ -203,6 +212,8 @@ impl Management {
             bandwidth_limit: limits.bandwidth,
             read_only: *read_only,
             connections: usage.connections.load(Ordering::Relaxed),
+            blocked_ms: blocked_for.as_millis() as u64,
+            blocked_why,
             attachment: self.attachments.report(volume).filter(|_| client == self.sdc),
             ..stats
         }
@@ -234,6 +245,7 @@ impl SdcManagement for Management {
         let connections = self.nbd.connections() as u64;
         let resumed = self.resumed.load(Ordering::Relaxed);
         let max_connections = self.nbd.limits().max_connections as u64;
+        let directory = self.map.borrow().as_ref().map(|map| map.server_directory(&self.mdm.members()));
         Ok(Response::new(SdcStats {
             sdc_id: self.sdc.0,
             volumes,
@@ -242,6 +254,7 @@ impl SdcManagement for Management {
             resumed,
             max_connections,
             hosts,
+            directory,
         }))
     }
 }

@@ -135,7 +135,7 @@ pub(super) async fn serve(
         addresses,
         cache,
         resumed: Arc::clone(&resumed),
-        watcher,
+        watcher: watcher.clone(),
         keeper,
         volumes: Arc::clone(&volumes),
         attachments: Arc::clone(&attachments),
@@ -158,6 +158,8 @@ pub(super) async fn serve(
         is_leaderless,
         started: Instant::now(),
         unreachable,
+        map: watcher,
+        mdm: client.clone(),
     };
     let _published = management_service.publish();
     others.push(tokio::spawn(health_and_stats_services::serve(

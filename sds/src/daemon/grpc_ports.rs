@@ -4,6 +4,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use pflex_common::{
+    map::Watcher,
     net::{self, Listener, TlsContext},
     telemetry::{http_pages::Pages, logs, rpc::ServerLayer},
 };
@@ -89,6 +90,7 @@ fn grpc_with_limits() -> Grpc {
 /// Starts serving the control and management ports.
 pub(super) async fn serve(
     server: Arc<Server>,
+    map: Watcher,
     log_reporter: logs::Reporter,
     control: Listener,
     management: Listener,
@@ -107,7 +109,7 @@ pub(super) async fn serve(
     });
     let tls = server.client.tls().clone();
     let witness = WitnessServer::new(Attester(Arc::clone(&server)));
-    let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService(server)));
+    let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService { server, map }));
     Ok([
         GrpcPort::serve(
             "control",

@@ -6,15 +6,16 @@ use pflex_common::{
     clock::{MonotonicTime, wall_ms},
     display::format_duration,
     host_and_process_info,
+    map::Watcher,
     mdm::CallTimeouts,
     telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::{
     ids::{ChunkId, DeviceId},
     pb::{
-        CatalogFailure, ComponentKind, DeviceProblems, DeviceStats, DiskInfo, DiskReport, HealthReport, Latency,
-        LatencyBucket, MetadataLocation, Metric, RefusedDevice, SdsStats, SdsStatsRequest, UnreadableChunk, UnusedDisk,
-        liveness_client::LivenessClient, sds_management_server::SdsManagement,
+        CatalogFailure, ComponentKind, DeviceProblems, DeviceStats, Directory, DiskInfo, DiskReport, HealthReport,
+        Latency, LatencyBucket, MetadataLocation, Metric, RefusedDevice, SdsStats, SdsStatsRequest, UnreadableChunk,
+        UnusedDisk, liveness_client::LivenessClient, sds_management_server::SdsManagement,
     },
 };
 use tokio::sync::watch;
@@ -36,6 +37,8 @@ const PROBLEMS_INTERVAL: Duration = Duration::from_secs(1);
 const RATES_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending one health report to the MDM.
 const REPORT_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+/// Two heartbeats without an answer.
+const LEADERLESS_AFTER: Duration = Duration::from_secs(2);
 
 /// Sends the server's health reports to the MDM until the task is aborted.
 pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks>) {
@@ -211,28 +214,41 @@ pub(super) fn check(server: &Server) -> Health {
 }
 
 /// The gRPC service of the management port.
-pub(super) struct ManagementService(pub(super) Arc<Server>);
+pub(super) struct ManagementService {
+    pub(super) server: Arc<Server>,
+    pub(super) map: Watcher,
+}
+
+impl ManagementService {
+    /// While there is a leader, it decides who may list the clients.
+    fn directory(&self, now: MonotonicTime) -> Option<Directory> {
+        let is_leaderless = self.server.log_time.age(now).is_some_and(|age| age >= LEADERLESS_AFTER);
+        let map = self.map.borrow().clone().filter(|_| is_leaderless)?;
+        Some(Directory { clients: map.client_contacts(), ..map.server_directory(&self.server.client.members()) })
+    }
+}
 
 #[tonic::async_trait]
 impl SdsManagement for ManagementService {
     async fn stats(&self, _: Request<SdsStatsRequest>) -> Result<Response<SdsStats>, Status> {
         // Read first, so that the rest is at least as new.
-        let reloads = self.0.inventory.reloads();
-        let uptime_ms = u64::try_from(self.0.started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let reloads = self.server.inventory.reloads();
+        let uptime_ms = u64::try_from(self.server.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let now = MonotonicTime::now();
-        let leader_warning = leader_contact_warning(&self.0, now);
-        let mut devices: Vec<_> = self.0.devices().iter().map(stats).collect();
+        let leader_warning = leader_contact_warning(&self.server, now);
+        let mut devices: Vec<_> = self.server.devices().iter().map(stats).collect();
         for device in devices.iter_mut().filter(|device| device.why.is_empty()) {
             device.why = leader_warning.clone().unwrap_or_default();
         }
-        let log_time_ms = self.0.log_time.now_ms(now);
+        let log_time_ms = self.server.log_time.now_ms(now);
         let row = |device: super::devices::RefusedDevice| RefusedDevice {
             path: device.file.path.display().to_string(),
             why: device.why,
         };
-        let refused = self.0.refused().into_iter().map(row).collect();
-        let (sds_id, outage) = (self.0.id.0, self.0.outage(now).map(Into::into));
-        let mut reply = Response::new(SdsStats { sds_id, devices, uptime_ms, log_time_ms, refused, outage });
+        let refused = self.server.refused().into_iter().map(row).collect();
+        let (sds_id, outage) = (self.server.id.0, self.server.outage(now).map(Into::into));
+        let directory = self.directory(now);
+        let mut reply = Response::new(SdsStats { sds_id, devices, uptime_ms, log_time_ms, refused, outage, directory });
         reply.metadata_mut().insert(RELOADS_KEY, reloads.into());
         Ok(reply)
     }

@@ -139,6 +139,7 @@ pub(super) async fn serve(
         false => map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher),
     };
     let tasks = start_tasks(&server, &config, &watcher, ports.data, report_queue);
+    let map = watcher.clone();
     let device_adder = hot_add::HotAdd {
         server: &server,
         config: &config,
@@ -154,7 +155,7 @@ pub(super) async fn serve(
         reopenings: Default::default(),
     };
     let reporter = telemetry::logs::Reporter::new(ComponentKind::Sds, config.name.clone(), server.client.clone());
-    let grpc = grpc_ports::serve(Arc::clone(&server), reporter, ports.control, ports.management).await;
+    let grpc = grpc_ports::serve(Arc::clone(&server), map, reporter, ports.control, ports.management).await;
     let grpc = grpc.map_err(SdsError::Threads)?;
     let mut reopen_reason = None;
     let superseded = tokio::select! {

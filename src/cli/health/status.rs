@@ -6,7 +6,7 @@
 //! The MDM needs up to 3 s to detect a dead server and reports the cluster as healthy meanwhile. So the servers that it
 //! considers active are probed directly first, and one that does not answer degrades the reported health.
 
-use std::{fmt::Write as _, io::IsTerminal as _, time::Duration};
+use std::{cell::Cell, fmt::Write as _, io::IsTerminal as _, time::Duration};
 
 use pflex_admin::{
     grace, mdm_read,
@@ -26,7 +26,7 @@ use pflex_proto::{
 };
 
 use super::{
-    component_columns, fault_sets,
+    component_columns, fault_sets, outage,
     transfer_status::{Transfers, first_lines, optional},
 };
 use crate::{
@@ -67,11 +67,25 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
     if env.options.timeout.is_none() && std::io::stdout().is_terminal() {
         session = session.with_timeout(INTERACTIVE_TIMEOUT);
     }
-    let healthy = std::cell::Cell::new(true);
+    let healthy = Cell::new(true);
+    let is_outage_shown = Cell::new(false);
     args.view
         .repeat_or_stale(async |fresh| {
-            let servers = match servers(&session, fresh).await {
-                Err(failure) if fresh.is_stale() => return super::outage::print(&session, env).await.and(Err(failure)),
+            if is_outage_shown.take() {
+                return Ok(());
+            }
+            let servers = tokio::select! {
+                servers = servers(&session, fresh) => servers,
+                // With a timeout, the caller asks to wait for a leader.
+                (directory, failure) = Box::pin(outage::confirm(&session)), if env.options.timeout.is_none() => {
+                    is_outage_shown.set(!fresh.is_stale());
+                    return Box::pin(outage::print(&session, env, Some(directory))).await.and(Err(failure));
+                }
+            };
+            let servers = match servers {
+                Err(failure) if fresh.is_stale() => {
+                    return Box::pin(outage::print(&session, env, None)).await.and(Err(failure));
+                }
                 servers => servers?,
             };
             let suspects = probe_servers(&servers, session.tls()).await;
@@ -82,10 +96,11 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
             if fresh != args.view.freshness() {
                 status.mark_leader_unreachable();
             }
-            if (status.has(Code::NoQuorum) || status.has(Code::NoLeader))
-                && let Some(finding) = grace::finding((&status).into(), session.tls()).await
-            {
-                grace::add_to(&mut status, finding);
+            let codes = [Code::NoQuorum, Code::NoLeader, Code::LeaderIsolated];
+            // Servers that are all down to the leader may be serving without it.
+            if codes.into_iter().any(|code| status.has(code)) || !servers.iter().any(|server| server.alive) {
+                let findings = grace::findings((&status).into(), session.tls()).await;
+                grace::add_to(&mut status, findings);
             }
             healthy.set(is_healthy(&status));
             let (io, transfers) = tokio::join!(client_stats(&status, session.tls()), Transfers::fetch(&session, fresh));

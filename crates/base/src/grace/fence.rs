@@ -10,7 +10,9 @@ use std::{
 
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
-use super::{Attestation, LEASE, MAX_TOKEN_LEAD_MS, REVOKED_WITHIN_MS, TOKEN_LIFETIME_MS, Terms};
+use super::{
+    Attestation, LEASE, MAX_TOKEN_LEAD_MS, REVOKED_WITHIN_MS, TOKEN_LIFETIME_MS, Terms, between, witness::BREAK,
+};
 use crate::clock::MonotonicTime;
 
 /// A server that has sent no heartbeat for this long is not reached.
@@ -137,6 +139,18 @@ impl Fence {
     /// Returns whether `server` has announced its stop, or was confirmed to be off, since its last attestation.
     pub fn is_off(&self, server: SdsId) -> bool {
         self.reports.get(&server).is_some_and(|report| report.attestation.is_none())
+    }
+
+    /// Returns since when most witnesses had heard no leader, if they have just returned from such a break. Their marks
+    /// show it for as long as they are held.
+    pub fn recent_break(&self, terms: &Terms, now: MonotonicTime) -> Option<LogTime> {
+        let held_mark = |server: &SdsId| {
+            let report = self.reports.get(server).filter(|_| self.is_heard(*server, now))?;
+            report.attestation.map(|it| it.expired).filter(|mark| between(*mark, report.log_time) > BREAK)
+        };
+        let mut marks = Vec::from_iter(terms.witnesses.iter().filter_map(held_mark));
+        marks.sort_unstable();
+        marks.get(terms.witnesses.len() / 2).copied()
     }
 
     fn unheard(&self, terms: &Terms, now: MonotonicTime) -> Vec<SdsId> {

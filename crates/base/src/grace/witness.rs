@@ -10,7 +10,7 @@ use crate::clock::MonotonicTime;
 /// After this long without a timestamp, a server asks its peers. An election takes less.
 const ASK_AFTER: Duration = Duration::from_secs(5);
 /// After a longer gap between two timestamps, clients may have missed a renewal.
-const BREAK: Duration = Duration::from_secs(15);
+pub(super) const BREAK: Duration = Duration::from_secs(15);
 /// How long clients have to renew their tokens after such a gap.
 const HOLD: Duration = Duration::from_secs(30);
 /// Clients renew their tokens at an age of about 15 s, so each has this long to live when an outage begins.

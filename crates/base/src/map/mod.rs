@@ -3,6 +3,7 @@
 mod client_cached_subset;
 mod cluster_map;
 mod cow_table;
+mod directory;
 pub mod id_ranges;
 mod object_types;
 mod snapshot_trees;

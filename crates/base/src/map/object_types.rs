@@ -95,6 +95,8 @@ pub struct SdcInfo {
     pub name: String,
     /// Whether the client host is approved, and so may obtain the tokens that authorize volume IO.
     pub approved: bool,
+    /// The client's management-plane address, if it has one.
+    pub management: Option<Endpoint>,
     /// Set if the client is an NVMe host or gateway.
     pub nvme: Option<pb::NvmeRole>,
     /// The NSIDs of an NVMe host's volumes.
@@ -266,6 +268,7 @@ impl TryFrom<pb::Sdc> for SdcInfo {
             id: SdcId(sdc.id),
             name: sdc.name,
             approved: sdc.approved,
+            management: sdc.addresses.and_then(|addresses| addresses.management.parse().ok()),
             nvme: sdc.nvme,
             namespaces: sdc.namespaces,
             host: sdc.host,

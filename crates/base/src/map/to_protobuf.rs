@@ -136,7 +136,10 @@ impl From<&SdcInfo> for pb::Sdc {
             id: sdc.id.0,
             name: sdc.name.clone(),
             approved: sdc.approved,
-            addresses: None,
+            addresses: sdc
+                .management
+                .as_ref()
+                .map(|at| pb::Addresses { management: at.to_string(), ..Default::default() }),
             nvme: sdc.nvme,
             namespaces: sdc.namespaces.clone(),
             host: sdc.host.clone(),

@@ -48,7 +48,8 @@ pub fn for_raw_disks() -> Vec<NemesisKind> {
 
 /// Returns the nemeses that run only if they are named.
 pub fn optional() -> Vec<NemesisKind> {
-    [&[links::KIND, links::outage::KIND], mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
+    let links = [links::KIND, links::outage::KIND, links::half_outage::KIND];
+    [&links, mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
 }
 
 /// A nemesis that a run can select.

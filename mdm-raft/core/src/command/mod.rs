@@ -75,6 +75,8 @@ impl Body {
     pub fn since(&self) -> u32 {
         match self {
             Self::BeginContentChecks(_) | Self::RecordComparisons(_) | Self::KeepReplicas(_) => CONTENT_CHECKS_VERSION,
+            Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::KeepSource => CONTENT_CHECKS_VERSION,
+            Self::RecordEvent(event) if event.kind() == proto::record_event::Kind::Grace => CONTENT_CHECKS_VERSION,
             Self::SetProject(_)
             | Self::DeleteProject(_)
             | Self::AssignProject(_)

@@ -183,6 +183,21 @@ pub fn returned_holders(state: &State) -> Vec<Body> {
     rebuilding.filter_map(command).collect()
 }
 
+/// Returns the commands that keep the sources of moves in place of lost replicas, one for each pool.
+pub fn kept_sources(state: &State, now: LogTime) -> Vec<Body> {
+    let command = |pool: &Pool| {
+        let pgs = Vec::from_iter(state.pgs_of(pool.id).filter(|pg| pg.leaving.is_some() && !pg.is_fully_redundant()));
+        let targets = (!pgs.is_empty()).then(|| state.rebuild().replica_targets(pool.id, now))?;
+        let step = |(pg, row): (usize, &&Pg)| {
+            state.rebuild().replacement_by_source(row, &targets).map(|(from, to)| placement::Move { pg, from, to })
+        };
+        let moves: Vec<_> = pgs.iter().enumerate().filter_map(step).take(MAX_MOVES).collect();
+        let index_and_epoch = |pg: usize| (pgs[pg].id.index, pgs[pg].config.epoch);
+        (!moves.is_empty()).then(|| move_command(pool.id, proto::MoveKind::KeepSource, &moves, index_and_epoch, 0))
+    };
+    state.all_pools().filter(|pool| state.rebuild().missing_in(pool.id).is_some()).filter_map(command).collect()
+}
+
 /// Builds a `MoveCopies` command. Each move carries its PG's index and the epoch that the planner saw.
 pub(super) fn move_command(
     pool: PoolId,

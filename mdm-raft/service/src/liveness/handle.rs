@@ -26,6 +26,7 @@ use tokio::sync::watch;
 
 use super::{
     device::Resync,
+    isolation::{Isolation, Observation},
     slow_disks::DiskLatency,
     tracker::{ParsedHeartbeat, ProcessStatus, RegisteredSds, ScanResult, Thresholds, Tracker},
 };
@@ -53,6 +54,7 @@ struct Inner {
     coded_pgs: Mutex<CodedReports>,
     /// The links between the processes, and the moment from which their times count.
     links: (Mutex<Arbiter>, Instant),
+    isolation: Mutex<Isolation>,
     next_stream: AtomicU64,
     /// Incremented on every server heartbeat, to wake those who wait for servers to apply a map revision.
     heartbeats: watch::Sender<u64>,
@@ -69,6 +71,7 @@ impl Default for Liveness {
             physical_disks: Mutex::default(),
             coded_pgs: Mutex::default(),
             links: (Mutex::default(), Instant::now()),
+            isolation: Mutex::new(Isolation::new(Instant::now())),
             next_stream: AtomicU64::new(1),
             heartbeats: watch::channel(0).0,
             reset_term: watch::channel(0).0,
@@ -83,6 +86,7 @@ impl Liveness {
 
     pub(crate) fn record_heartbeat(&self, stream: StreamId, heartbeat: &ParsedHeartbeat) {
         self.tracker().record_heartbeat(Instant::now(), stream, heartbeat);
+        self.isolation().observe(Instant::now(), Observation::Contact);
         self.0.heartbeats.send_modify(|count| *count += 1);
     }
 
@@ -211,6 +215,7 @@ impl Liveness {
         self.tracker().reset();
         *self.coded_pgs() = CodedReports::default();
         *self.links().0 = Arbiter::default();
+        *self.isolation() = Isolation::new(Instant::now());
         self.0.reset_term.send_replace(term);
     }
 
@@ -234,7 +239,26 @@ impl Liveness {
         thresholds: &Thresholds,
         is_confirming: bool,
     ) -> ScanResult {
-        self.tracker().scan(Instant::now(), registered, thresholds, is_confirming)
+        let is_isolated = self.is_isolated();
+        let mut tracker = self.tracker();
+        if is_isolated {
+            tracker.restart_timeouts(Instant::now());
+        }
+        tracker.scan(Instant::now(), registered, thresholds, is_confirming)
+    }
+
+    /// Returns whether any server has sent this leader a heartbeat `within` that time.
+    pub(crate) fn hears_any(&self, within: Duration) -> bool {
+        self.tracker().hears_any(Instant::now(), within)
+    }
+
+    /// Returns whether this leader is cut off from all servers, while clients reach them.
+    pub(crate) fn is_isolated(&self) -> bool {
+        self.isolation().is_isolated(Instant::now())
+    }
+
+    pub(crate) fn isolation(&self) -> MutexGuard<'_, Isolation> {
+        self.0.isolation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the leader's knowledge of the network, and the present time on its scale. Lock the state first, if at all.

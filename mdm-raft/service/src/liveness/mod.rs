@@ -2,7 +2,7 @@
 //! scratch.
 //!
 //! Reading order: `tracker` (pure: heartbeats and verdicts per SDS), `device` (the same per device),
-//! `mass_failure` (S23), `handle` (the tracker behind its lock), `slow_disks` (slow disk
+//! `mass_failure` (S23), `isolation` (S41), `handle` (the tracker behind its lock), `slow_disks` (slow disk
 //! detection), `health_reports` (the separate 10 s health reports), `clock_skew` (wall clock skew),
 //! `timers` and `progress` (stall detection).
 //!
@@ -12,6 +12,7 @@ mod clock_skew;
 mod device;
 mod handle;
 pub(crate) mod health_reports;
+pub(crate) mod isolation;
 pub(crate) mod links;
 pub(crate) mod mass_failure;
 mod progress;

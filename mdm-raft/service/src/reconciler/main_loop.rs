@@ -32,6 +32,7 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use tokio::{sync::Notify, time::MissedTickBehavior};
 
 use super::{
+    isolation,
     leadership_mark::MarkRenewal,
     links::LinkReconciler,
     reports,
@@ -77,6 +78,7 @@ pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, repor
                 () = worker.run_as_leader() => {}
                 () = worker.plan_placement() => {}
                 () = worker.plan_for_links() => {}
+                () = isolation::watch(&group, &liveness) => {}
                 _ = leader.wait_for(|view| !view.is_leader || view.term != term) => {}
             }
         }
@@ -170,15 +172,18 @@ impl Reconciler {
         polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut balancer = primary_balance::BalancerState::default();
         loop {
-            tokio::select! {
-                _ = polls.tick() => {}
-                () = self.links_planned.notified() => {}
-            }
+            // IO waits for a plan for the links, so that plan does not wait for the next heartbeat.
+            let heard_within = tokio::select! {
+                _ = polls.tick() => TICK,
+                () = self.links_planned.notified() => PLAN_INTERVAL,
+            };
+            let may_reconfigure = isolation::may_reconfigure(&self.group, &self.liveness, heard_within).await;
             balancer.set_links(Arc::clone(self.liveness.links().0.plan()));
             // Plan nothing while the mass-failure guard holds: silent servers may be down, or this leader may be
             // partitioned.
-            if !self.is_guard_holding.load(Ordering::Relaxed) {
+            if may_reconfigure && !self.is_guard_holding.load(Ordering::Relaxed) {
                 self.propose_all(self.group.read_stale(rebuild::returned_holders).1).await;
+                self.propose_all(self.read(rebuild::kept_sources)).await;
                 self.start_rebuilds(self.read(RebuildInputs::all)).await;
                 let refused = self.liveness.no_space();
                 if !refused.is_empty() {
@@ -402,6 +407,7 @@ fn describe(body: &Body) -> String {
                 proto::MoveKind::Balance => "rebalancing",
                 proto::MoveKind::Separate => "separating replicas that share a fault domain",
                 proto::MoveKind::Return => "using the shards of returned holders for",
+                proto::MoveKind::KeepSource => "keeping the sources of moves for",
                 proto::MoveKind::NoRoom => "target device is full: retargeting",
             };
             format!("{why} {} replicas of pool #{}", moves.moves.len(), moves.pool_id)

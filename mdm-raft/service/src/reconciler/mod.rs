@@ -7,6 +7,7 @@
 //! Only the leader decides. Each verdict takes effect as a logged command that names the process concerned, so a late
 //! verdict cannot affect that process's successor.
 
+mod isolation;
 mod leadership_mark;
 mod links;
 mod main_loop;

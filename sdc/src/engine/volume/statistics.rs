@@ -63,6 +63,12 @@ impl Statistics {
         (blocked >= LONG_WAIT).then(|| (blocked, NOT_FENCED.to_owned()))
     }
 
+    /// Like [`long_wait`](Self::long_wait), for the oldest request, even if none of its attempts has failed.
+    pub fn unanswered(&self) -> Option<(Duration, String)> {
+        let waited = self.requests.oldest(Instant::now());
+        (waited >= LONG_WAIT).then(|| (waited, "its primary has not answered".to_owned()))
+    }
+
     pub(super) fn record_failure(&self, backoff: &Backoff, pg: PgId, why: &dyn std::fmt::Display) {
         if backoff.stalled().is_some_and(|stalled| stalled >= LONG_WAIT / 2) {
             *self.last_failure.lock().unwrap_or_else(PoisonError::into_inner) = format!("pg {pg}: {why}");

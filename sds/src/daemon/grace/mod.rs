@@ -155,7 +155,7 @@ pub(super) fn describe(Outage { age, left, is_attested }: Outage) -> String {
     let [age, left_text] = [age, left].map(|time| format_duration(Duration::from_secs(time.as_secs())));
     let effect = match is_attested {
         _ if left.is_zero() => "the grace is used up, so IO stops".to_owned(),
-        true => format!("IO continues on the grace, for another {left_text}"),
+        true => format!("this server serves on the grace, for another {left_text}"),
         false => "this server reaches no majority of the servers, so IO stops as its tokens expire".to_owned(),
     };
     format!("no contact with an MDM leader for {age}; {effect}")

@@ -27,11 +27,11 @@ thread_local! {
 
 /// The file systems of a cluster's MDMs and servers.
 #[derive(Debug, Default)]
-pub(super) struct Disks(BTreeMap<Process, FileSystem>);
+pub(in crate::chaos::nemeses) struct Disks(BTreeMap<Process, FileSystem>);
 
 impl Disks {
     /// Returns the run's file systems, and creates them on the first call.
-    pub(super) fn shared(cluster: &mut Cluster) -> Result<Rc<RefCell<Self>>, ClusterError> {
+    pub(in crate::chaos::nemeses) fn shared(cluster: &mut Cluster) -> Result<Rc<RefCell<Self>>, ClusterError> {
         let disks = SHARED.with_borrow(Weak::upgrade).unwrap_or_default();
         SHARED.set(Rc::downgrade(&disks));
         disks.borrow_mut().update(cluster)?;
@@ -40,7 +40,7 @@ impl Disks {
 
     /// Follows membership changes and restores: deletes the file systems of removed MDMs, and restarts each process
     /// whose data is not on its own file system yet. The cluster is healthy afterwards.
-    pub(super) fn update(&mut self, cluster: &mut Cluster) -> Result<(), ClusterError> {
+    pub(in crate::chaos::nemeses) fn update(&mut self, cluster: &mut Cluster) -> Result<(), ClusterError> {
         let mut processes = cluster.processes();
         let is_moved = |process: &Process| cluster.process_dir(*process).join(DATA).is_symlink();
         for (process, disk) in self.0.extract_if(.., |process, _| !processes.contains(process)) {
@@ -62,7 +62,7 @@ impl Disks {
     }
 
     /// Returns the file system of an MDM or server that existed at the last [`Self::update`].
-    pub(super) fn of(&self, process: Process) -> &FileSystem {
+    pub(in crate::chaos::nemeses) fn of(&self, process: Process) -> &FileSystem {
         self.0.get(&process).expect("every round begins with an update")
     }
 

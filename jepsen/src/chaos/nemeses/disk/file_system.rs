@@ -44,7 +44,7 @@ const TOOLS: [(&str, &str); 4] =
 
 /// A mounted file system. Dropping it kills the daemon that uses it, and unmounts it.
 #[derive(Debug)]
-pub(super) struct FileSystem {
+pub(in crate::chaos::nemeses) struct FileSystem {
     mount_point: PathBuf,
     image: PathBuf,
     guard: Child,
@@ -53,11 +53,11 @@ pub(super) struct FileSystem {
 }
 
 /// Blocks all writes to a file system until it is dropped.
-pub(super) struct Frozen<'a>(&'a FileSystem);
+pub(in crate::chaos::nemeses) struct Frozen<'a>(&'a FileSystem);
 
 impl FileSystem {
     /// Returns why this machine or user cannot create file systems, if so.
-    pub(super) fn unavailable() -> Option<String> {
+    pub(in crate::chaos::nemeses) fn unavailable() -> Option<String> {
         if !rustix::process::geteuid().is_root() {
             return Some("mounting a file system needs root".to_owned());
         }
@@ -138,7 +138,7 @@ impl FileSystem {
         fs::remove_file(self.path().join(FILLER)).map_err(failed(format!("free the space of {self}")))
     }
 
-    pub(super) fn freeze(&self) -> Result<Frozen<'_>, ClusterError> {
+    pub(in crate::chaos::nemeses) fn freeze(&self) -> Result<Frozen<'_>, ClusterError> {
         self.run(tool("fsfreeze").arg("--freeze").arg(self.mounted_path()?)).map(|_| Frozen(self))
     }
 

@@ -4,6 +4,7 @@
 //! namespace of its own, and a fault between two machines breaks the links between all their processes.
 
 mod application;
+pub(super) mod half_outage;
 pub(super) mod outage;
 mod repair;
 mod status;

@@ -35,7 +35,7 @@ pub(in crate::chaos::nemeses) const KIND: NemesisKind = NemesisKind {
 };
 
 /// No token lives this long.
-const EXPIRED: Duration = Duration::from_secs(70);
+pub(super) const EXPIRED: Duration = Duration::from_secs(70);
 /// The servers hear of a new grace with their next heartbeat.
 const ANNOUNCED: Duration = Duration::from_secs(5);
 /// Some of these have all their replicas on the servers that are cut off.
@@ -52,14 +52,19 @@ type NewestWrite = Arc<Mutex<Option<Instant>>>;
 impl Nemesis for Outage {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         if self.rounds == 0 {
-            // The run bootstraps its cluster without TLS, and so without a grace.
-            round.cluster.expect("settings set grace.length_s=4h", &[])?;
-            round.hold(ANNOUNCED);
+            enable_grace(round)?;
         }
         self.rounds += 1;
         let name = format!("outage-{}", self.rounds);
         if self.rounds.is_multiple_of(2) { fence(round, &name) } else { outlast(round, &name) }
     }
+}
+
+/// The run bootstraps its cluster without TLS, and so without a grace.
+pub(super) fn enable_grace(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    round.cluster.expect("settings set grace.length_s=4h", &[])?;
+    round.hold(ANNOUNCED);
+    Ok(())
 }
 
 fn outlast(round: &mut Round<'_>, name: &str) -> Result<(), ClusterError> {

@@ -15,6 +15,9 @@ pflex_proto::spelled! {
     }
 }
 
+/// The kind of the event that records a grace.
+pub const GRACE_EVENT: &str = "grace.end";
+
 /// The audit record of a command that changed the state. There is at most one per revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {

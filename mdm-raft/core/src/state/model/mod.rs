@@ -16,7 +16,7 @@ pub use crate::pb::pflex::mdm::rows::v1::{
     DataLoss, HostClaim, HostSecrets, Incoming, IncomingVolume, MdmHost, NvmeGateway, NvmeHost, Peer, PeerKeys,
     PeerWorker, Point, RemovedHost, Replication, ReplicationMember, data_loss::Cause as LossCause,
 };
-pub use audit_event::{Event, EventPart, ObjectEvent, Severity};
+pub use audit_event::{Event, EventPart, GRACE_EVENT, ObjectEvent, Severity};
 pub use auth::{
     io_tokens::{IoToken, Link, TokenChain, TokenUse},
     joining::{CaGeneration, CaKey, JoinToken, JoinTokenId, JoinUse, TrustedCa},

@@ -146,7 +146,9 @@ impl feature::Rebuild {
             RebuildOutlook::Maintenance
         } else if self.erasure().needs_holder(pg, device) {
             RebuildOutlook::ShardsNeeded
-        } else if !self.has_spare_fault_domain(pg, device, replica_targets) {
+        } else if !self.has_spare_fault_domain(pg, device, replica_targets)
+            && self.source_that_can_stay(pg, device).is_none()
+        {
             match self.has_spare_fault_domain_in(pg, device, &replica_targets.all_domains) {
                 true => RebuildOutlook::NoSpaceElsewhere,
                 false => RebuildOutlook::NoFaultDomain,
@@ -161,6 +163,27 @@ impl feature::Rebuild {
                 (wait, _) => RebuildOutlook::Delayed(wait),
             }
         })
+    }
+
+    /// Returns a replica that is due for a rebuild and that no new device can take, and the source that can stay for it.
+    pub fn replacement_by_source(&self, pg: &Pg, targets: &ReplicaTargets) -> Option<(DeviceId, DeviceId)> {
+        pg.replicas.iter().find_map(|&lost| {
+            let source = self.source_that_can_stay(pg, lost)?;
+            let is_due = self.rebuild_outlook(pg, lost, targets) == Some(RebuildOutlook::Due);
+            (is_due && !self.has_spare_fault_domain(pg, lost, targets)).then_some((lost, source))
+        })
+    }
+
+    /// Returns the source of a replicated PG's move, if it can take the place of the replica on `lost`.
+    pub(in crate::state) fn source_that_can_stay(&self, pg: &Pg, lost: DeviceId) -> Option<DeviceId> {
+        let source = self.devices.get(pg.leaving?).filter(|source| source.alive && source.id != lost)?;
+        let target = self.devices.get(pg.move_target()?).filter(|target| target.id != lost)?;
+        // Only with content checks do all MDMs know the command.
+        let is_supported = pg.coding.is_none() && self.has_content_checks();
+        let others = pg.replicas.iter().filter(|device| ![source.id, lost].contains(device));
+        let mut domains = others.filter_map(|device| self.devices.get(*device)).map(|it| self.fault_domain_of(it));
+        let is_separate = !domains.any(|domain| domain == self.fault_domain_of(source));
+        (is_supported && target.alive && is_separate).then_some(source.id)
     }
 
     pub(in crate::state) fn has_spare_fault_domain(

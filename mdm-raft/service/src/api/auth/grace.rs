@@ -3,7 +3,7 @@
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use pflex_common::{
@@ -14,12 +14,15 @@ use pflex_common::{
 use pflex_mdm_core::{
     command::{Body, proto},
     health::{Code, Finding, Object},
-    state::{State, model::Setting},
+    state::{
+        State,
+        model::{GRACE_EVENT, Setting},
+    },
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     id_in_place_of_name,
-    ids::{LogTime, SdsId},
+    ids::{LogTime, Revision, SdsId},
     pb::ConfirmOffRequest,
 };
 use tonic::Status;
@@ -31,6 +34,9 @@ const TICK: Duration = Duration::from_millis(500);
 const ASKED_WITHIN: Duration = Duration::from_secs(60);
 /// Further servers are counted.
 const MAX_NAMED: usize = 16;
+const UNDECIDED_POLL: Duration = Duration::from_millis(10);
+const ISOLATED: &str =
+    "the leader reaches no server, although clients do; it renews no token, so that the servers serve on their grace";
 
 /// The leader's soft state. Its lock is taken after that of the replicated state.
 #[derive(Default)]
@@ -67,6 +73,9 @@ async fn lead(api: &Api) {
         if let Some(update) = api.read_local(|state| api.grace().tick(state, log_time)) {
             // After a failure, the next tick proposes it again.
             drop(api.propose(None, Body::UpdateGrace(update)).await);
+        }
+        if let Some(event) = api.read_local(|state| api.grace().event(state, log_time)) {
+            drop(api.propose(None, Body::RecordEvent(event)).await);
         }
         tokio::time::sleep(TICK).await;
     }
@@ -135,9 +144,47 @@ impl Grace {
         is_due.then_some(proto::UpdateGrace { retired_revisions })
     }
 
+    /// Returns the event for a grace that has just ended, unless a leader has recorded it.
+    fn event(&self, state: &State, log_time: LogTime) -> Option<proto::RecordEvent> {
+        // The event's command version must not be what rules out a downgrade.
+        let terms = terms(state).pop().filter(|it| !it.length.is_zero() && state.has_content_checks())?;
+        let began = self.lock().fence.recent_break(&terms, MonotonicTime::now())?;
+        let mut since = state.events_after(Revision(0)).rev().take_while(|event| event.at > began);
+        if since.any(|event| event.kind == GRACE_EVENT) {
+            return None;
+        }
+        let lasted = Duration::from_secs(log_time.0.saturating_sub(began.0) / 1_000);
+        let outcome = if lasted > terms.length { "used up" } else { "relied on" };
+        let [lasted, length] = [lasted, terms.length].map(format_duration);
+        let what = format!("most servers heard no leader for {lasted}, and {outcome} the grace of {length}");
+        let kind = proto::record_event::Kind::Grace.into();
+        Some(proto::RecordEvent { kind, object: Object::CLUSTER.to_string(), what, who: None })
+    }
+
     fn lock(&self) -> MutexGuard<'_, Leading> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Refuses new tokens while the servers would refuse them, and accept the former ones on their grace.
+pub(super) async fn check_renewal(api: &Api) -> Result<(), Status> {
+    if api.read_local(|state| state.auth().grace_s()) == 0 {
+        return Ok(());
+    }
+    api.await_leader().await?;
+    while api.liveness().isolation().is_undecided(Instant::now()) {
+        tokio::time::sleep(UNDECIDED_POLL).await;
+    }
+    if api.liveness().is_isolated() {
+        return Err(grpc_error_status::status(Reason::Precondition, ISOLATED));
+    }
+    Ok(())
+}
+
+pub(in crate::api) fn isolation_finding(api: &Api) -> Option<Finding> {
+    let code = Code::LeaderIsolated;
+    let is_isolated = api.group().leader_term().is_some() && api.liveness().is_isolated();
+    is_isolated.then(|| Finding::critical(code, Object::MDM_GROUP, ISOLATED).with_remedy(code.remedy()))
 }
 
 /// Takes an administrator's word that servers are switched off.

@@ -39,6 +39,9 @@ impl Tokens for Api {
     async fn issue(&self, request: Request<IssueTokensRequest>) -> Result<Response<IssueTokensReply>, Status> {
         let mut request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, self.token_holder(request.sdc_id, &request.process_id)?)?;
+        if !request.volume_ids.is_empty() {
+            super::grace::check_renewal(self).await?;
+        }
         let encrypted = if request.encrypts { Vec::new() } else { self.reject_encrypted_volumes(&mut request) };
         let body = Body::IssueTokens(proto::IssueTokens {
             sdc_id: request.sdc_id,

@@ -48,6 +48,7 @@ impl Api {
         reported.extend(
             self.missing_history().map(|cause| Finding::critical(Code::HistoryMissing, Object::CLUSTER, cause)),
         );
+        reported.extend(crate::api::auth::grace::isolation_finding(self));
         reported.extend(self.former_mdms().findings().iter().cloned());
         reported.extend(self.shares().findings(Instant::now()));
         let scrubs = self.liveness().faults().into_iter();

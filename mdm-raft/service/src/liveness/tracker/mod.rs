@@ -256,6 +256,20 @@ impl Tracker {
         Some(now.saturating_duration_since(entry.last_contact))
     }
 
+    /// Returns whether any server has sent a heartbeat `within` that time.
+    pub(super) fn hears_any(&self, now: Instant, within: Duration) -> bool {
+        let is_heard = |entry: &Entry| entry.has_heartbeat && now.saturating_duration_since(entry.last_heard) < within;
+        self.entries.values().any(is_heard)
+    }
+
+    /// Gives every server and device a full timeout, because the leader itself has caused their silence.
+    pub(super) fn restart_timeouts(&mut self, now: Instant) {
+        for entry in self.entries.values_mut() {
+            entry.last_contact = now;
+            entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
+        }
+    }
+
     /// Returns whether an SDS process is alive, using `silence` as the heartbeat timeout.
     pub(super) fn process_status(
         &self,
@@ -373,6 +387,9 @@ impl Tracker {
     ) -> ScanResult {
         let was_paused =
             self.last_tick.is_some_and(|last| now.saturating_duration_since(last) > LEADER_PAUSE_THRESHOLD);
+        if was_paused {
+            self.restart_timeouts(now);
+        }
         self.last_tick = Some(now);
         self.first_tick.get_or_insert(now);
         if self.journals.len() > servers.iter().map(|row| row.devices.len()).sum() {
@@ -389,10 +406,6 @@ impl Tracker {
             if entry.process != row.process {
                 // A newly registered SDS process gets a full heartbeat timeout from now.
                 *entry = Entry::new(row.process, now);
-            }
-            if was_paused {
-                entry.last_contact = now;
-                entry.devices.values_mut().for_each(|device| device.reset_stall_timer(now));
             }
             let is_seen_ended = || row.alive && row.devices.iter().any(|it| ended.contains(&(it.0, it.1)));
             if !entry.has_heartbeat && (is_seen_ended() || (row.is_awaited && entry.has_timed_out(now, thresholds))) {

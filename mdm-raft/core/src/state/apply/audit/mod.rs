@@ -16,7 +16,7 @@ use crate::{
     state::{
         PgState, feature,
         limits::MAX_EVENTS,
-        model::{Entity, Event, EventPart, Severity},
+        model::{Entity, Event, EventPart, GRACE_EVENT, Severity},
         projects::common_project,
     },
 };
@@ -106,6 +106,7 @@ impl feature::Audit {
             proto::record_event::Kind::LogFilter => "log.filter",
             proto::record_event::Kind::ScheduleFailure => "schedule.fail",
             proto::record_event::Kind::IoInterruption => "io.interrupt",
+            proto::record_event::Kind::Grace => GRACE_EVENT,
         };
         let (what, who) = (validate::text("event", "text", &event.what)?, event.who.as_deref().unwrap_or(LEADER));
         self.put_event(context, AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning));

@@ -7,6 +7,9 @@
 //! no replica is alive, the lost ones hold the only copies of the writes, and they stay assigned until one of them
 //! returns and serves. The others then leave the in-sync set and may be replaced.
 //!
+//! **Keep source**: like a lost replica's move, in a PG whose other move has taken the last fault domain. The source of
+//! that move stays instead of the lost replica.
+//!
 //! **Drain** and **balance**: moves a replica off a live device. The source stays in sync until the target is
 //! (`state::rebuild::moves`). Only fully redundant PGs move this way: missing replicas are rebuilt
 //! first. Nor does a PG move while its replicas are unverified or differ (`state::verification`).
@@ -100,6 +103,9 @@ impl feature::Rebuild {
             proto::MoveKind::Balance => self.audit().describe_started_moves("a rebalance"),
             proto::MoveKind::Separate => self.audit().describe_started_moves("separate fault domains"),
             proto::MoveKind::Return => self.audit().describe_started_moves("holders that returned with their shards"),
+            proto::MoveKind::KeepSource => {
+                "replicas that were moving stay, in place of lost ones that no other device can take".to_owned()
+            }
             proto::MoveKind::NoRoom => self.audit().describe_out_of_space(moves),
         };
         AuditEvent::new("pg.move", format!("pool {pool}"), what)
@@ -193,6 +199,13 @@ impl feature::Rebuild {
         }
         match kind {
             proto::MoveKind::Lost => self.check_source_down(pg, from)?,
+            proto::MoveKind::KeepSource => {
+                self.check_source_down(pg, from)?;
+                if self.source_that_can_stay(pg, from) != Some(to) {
+                    return Err(format!("device {to} is not the source of a move that can stay"));
+                }
+                return Ok(Vec::from_iter(pg.replicas.iter().copied().filter(|device| *device != from)).into());
+            }
             proto::MoveKind::Return => return self.erasure().assignment_after_return(pg, from, to),
             proto::MoveKind::NoRoom => {
                 self.check_needs_resync(pg, from)?;
@@ -249,6 +262,7 @@ impl feature::Rebuild {
             | proto::MoveKind::Balance
             | proto::MoveKind::Separate
             | proto::MoveKind::Return
+            | proto::MoveKind::KeepSource
             | proto::MoveKind::Unspecified => {
                 assignment.replicas.push(to);
                 assignment.leaving = Some(from);

@@ -154,7 +154,8 @@ fn random_rotation(rng: &mut ChaCha8Rng, world: &World) -> Body {
 /// Generates moves of lost replicas: usually the leader's plan, sometimes an invalid or stale move.
 fn random_rebuild_move(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
     let later = LogTime(world.now + rng.random_range(0..1_200_000_u64));
-    let planned = RebuildInputs::all(&world.state, later).first().and_then(RebuildInputs::command);
+    let planned = crate::planner::rebuild::kept_sources(&world.state, later).pop();
+    let planned = planned.or_else(|| RebuildInputs::all(&world.state, later).first().and_then(RebuildInputs::command));
     if planned.is_some() && rng.random_bool(0.7) {
         return planned;
     }

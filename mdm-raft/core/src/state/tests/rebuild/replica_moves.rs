@@ -9,7 +9,10 @@ use rand::{RngExt as _, seq::IndexedRandom as _};
 use super::jobs::{complete_resync, resyncable};
 use crate::{
     command::{Body, ErrorCode, proto},
-    planner::{primary_balance::BalancerState, rebuild::RebuildInputs},
+    planner::{
+        primary_balance::BalancerState,
+        rebuild::{RebuildInputs, kept_sources},
+    },
     state::{
         PgState,
         model::{JobKind, JobState, Pg, Setting},
@@ -198,6 +201,39 @@ fn a_move_does_not_complete_while_another_replica_is_missing() {
         (replica_targets, after.leaving, after.is_fully_redundant()),
         (BTreeSet::from([other.into(), 4]), None, true)
     );
+}
+
+/// Every device is listed in the PG, so the lost replica has no new device to go to.
+#[test]
+fn the_source_of_a_move_stays_for_a_lost_replica_that_no_other_device_can_take() {
+    for is_target_in_sync in [false, true] {
+        let mut world = World::with_sds(2);
+        world.ok(Body::BeginContentChecks(proto::BeginContentChecks {}));
+        world.ok(create_volume("v", GIB));
+        world.ok(create_sds("s3"));
+        world.ok(register_sds(3, 3, 1));
+        let before = first_on(&world, 1);
+        world.ok(move_live(proto::MoveKind::Balance, vec![step(&before, 1, 3)]));
+        let keep = |world: &World, from, to| {
+            move_live(proto::MoveKind::KeepSource, vec![step(&now(world, &before), from, to)])
+        };
+        let early = keep(&world, 2, 1);
+        refused(&mut world, early, "is in sync");
+        world.ok(lost(2, 2));
+        if is_target_in_sync {
+            complete_resync(&mut world, before.id);
+        }
+        assert_eq!(now(&world, &before).leaving, Some(DeviceId(1)));
+        let to_the_target = keep(&world, 2, 3);
+        refused(&mut world, to_the_target, "not the source");
+        assert!(kept_sources(&world.state, LogTime(world.now)).is_empty(), "the replica may return");
+
+        world.now += 10_000_000;
+        settle(&mut world, &mut BalancerState::default());
+        let after = now(&world, &before);
+        assert_eq!((after.leaving, after.config.in_sync.len(), replicas_on(&world, 2)), (None, 2, 0));
+        assert!(world.state.rebuild().jobs_of(POOL).all(|job| job.is_finished()));
+    }
 }
 
 /// The move's target has every acknowledged write, and the remaining replica has not served alone yet.

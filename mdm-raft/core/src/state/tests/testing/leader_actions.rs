@@ -65,8 +65,10 @@ pub(crate) fn run_planner(world: &mut World, planner_state: &mut BalancerState) 
     if all_accepted(world, transfers) > 0 {
         return 0;
     }
-    let mut copies: Vec<Body> =
-        RebuildInputs::all(&world.state, now).iter().filter_map(RebuildInputs::command).collect();
+    let mut copies = crate::planner::rebuild::kept_sources(&world.state, now);
+    if copies.is_empty() {
+        copies = RebuildInputs::all(&world.state, now).iter().filter_map(RebuildInputs::command).collect();
+    }
     if copies.is_empty() {
         copies = MoveInputs::all(&world.state, planner_state, now).iter().filter_map(|pool| pool.command().0).collect();
     }
