@@ -91,6 +91,7 @@ impl RefusedDevice {
         };
         let may_pass = match error {
             SdsError::Device { source: OpenError::NotFormatted, .. } => file.known.is_some(),
+            SdsError::Device { source: OpenError::File { source, .. }, .. } => is_disk_failure(source),
             _ => matches!(error, SdsError::Device { source: OpenError::Device(_) | OpenError::Replaced, .. }),
         };
         let denied = matches!(
@@ -127,6 +128,12 @@ impl RefusedDevice {
         };
         (self.missing && path.exists() && !self.file.leads_to_volume()) || (self.busy && is_released())
     }
+}
+
+/// Opening a disk also flushes it.
+fn is_disk_failure(error: &io::Error) -> bool {
+    use rustix::io::Errno;
+    matches!(Errno::from_io_error(error), Some(Errno::IO | Errno::ROFS | Errno::NXIO | Errno::NODEV | Errno::TIMEDOUT))
 }
 
 fn busy_error(file: &DeviceFile) -> SdsError {

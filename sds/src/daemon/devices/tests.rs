@@ -55,6 +55,18 @@ fn a_format_that_was_interrupted_is_done_again() {
 }
 
 #[test]
+fn a_server_waits_for_its_only_disk_if_that_fails_to_open_but_not_for_a_wrong_path() {
+    use rustix::io::Errno;
+    let file = device(Path::new("disks"));
+    let context = OpenContext { mdm_records: [Default::default()].into(), ..OpenContext::default() };
+    for (errno, waits) in [(Errno::IO, true), (Errno::ROFS, true), (Errno::ISDIR, false)] {
+        let source = OpenError::File { action: "open", path: file.path.clone(), source: errno.into() };
+        let refused = RefusedDevice::new(file.clone(), &SdsError::Device { path: file.path.clone(), source });
+        assert_eq!(is_worth_waiting(&context, &[refused]), waits, "{errno}");
+    }
+}
+
+#[test]
 fn a_busy_file_is_refused_until_it_is_released() {
     let dir = tempfile::tempdir().unwrap();
     let meta: Arc<dyn MetaStore> = MemoryMeta::new();

@@ -165,12 +165,13 @@ impl DeviceCounters {
         Self { meter, ..Self::default() }
     }
 
-    /// Returns whether IO is waiting: a client request or a change is pending, or a disk operation is overdue.
+    /// Returns whether IO waits for this disk. While the disk has nothing to do, a client's request waits for a peer.
     pub(crate) fn is_io_waiting(&self, now: MonotonicTime) -> bool {
-        self.waiting.load(Ordering::Relaxed)
+        let oldest = self.meter.oldest_in_flight(now);
+        (self.waiting.load(Ordering::Relaxed) && oldest.is_some())
             || self.has_pending_changes()
             || self.row_wait() > DISK_SLOW_THRESHOLD
-            || self.meter.oldest_in_flight(now).is_some_and(|age| age > DISK_SLOW_THRESHOLD)
+            || oldest.is_some_and(|age| age > DISK_SLOW_THRESHOLD)
     }
 
     pub(crate) fn ended_peers(&self) -> MutexGuard<'_, Vec<Member>> {
@@ -377,6 +378,8 @@ mod tests {
             [state_after(500), state_after(5_000), state_after(20_000)],
             [(false, false), (true, false), (true, true)]
         );
+        counters.waiting.store(true, Ordering::Relaxed);
+        assert_eq!(state_after(500), (true, false), "a client's request may need that operation");
         assert_eq!(counters.progress(), 1, "the hung operation adds no progress");
         faulty.release();
         assert_eq!((state_after(20_000), counters.progress()), ((false, false), 2));

@@ -62,10 +62,22 @@ impl Pool {
     }
 
     pub(super) async fn write_data(&mut self, index: u64, extent: Extent, data: Vec<u8>) -> Result<(), RefusalCode> {
-        let kind = if self.mdm.map().content_checks { ChecksumKind::Xxh3 } else { ChecksumKind::Crc32c };
-        self.request(VOLUME, index, extent, Some(WriteKind::Data(Payload::new(kind, data.clone().into())))).await?;
+        let write = self.write_of(data.clone());
+        self.request(VOLUME, index, extent, Some(write)).await?;
         self.expected(VOLUME, index, extent).copy_from_slice(&data);
         Ok(())
+    }
+
+    /// Sends a write, and does not wait for its result.
+    pub(super) fn begin_write(&mut self, index: u64, extent: Extent) {
+        self.client.operations += 1;
+        let write = self.write_of(vec![1; extent.length as usize]);
+        self.send(VolumeId(VOLUME), index, extent, Some(write));
+    }
+
+    fn write_of(&mut self, data: Vec<u8>) -> WriteKind<Payload> {
+        let kind = if self.mdm.map().content_checks { ChecksumKind::Xxh3 } else { ChecksumKind::Crc32c };
+        WriteKind::Data(Payload::new(kind, data.into()))
     }
 
     pub(super) async fn trim(&mut self, index: u64, extent: Extent) {

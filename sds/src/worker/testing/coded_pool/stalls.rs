@@ -1,6 +1,6 @@
 //! A primary that answers nothing reports that, whatever the cause.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use pflex_common::clock::MonotonicTime;
 use pflex_proto::ids::{PgId, PgIndex, SdcId, VolumeId};
@@ -69,5 +69,21 @@ fn a_primary_that_holds_a_request_is_reported_until_it_answers_one() {
         assert_eq!(pool.stalled_after(20).await, [(1, true)]);
         pool.write(0, blocks(0, 1)).await.unwrap();
         assert_eq!(pool.stalled_after(2).await, []);
+    });
+}
+
+#[test]
+fn a_primary_whose_write_waits_for_a_secondary_does_not_report_its_own_disk_as_stalled() {
+    run(async {
+        let mut pool = Pool::new("2+1", &[128; 3], &[&[1, 2, 3]], Duration::ZERO).await;
+        pool.write(0, blocks(0, 1)).await.unwrap();
+        // The links stay up, but nothing answers.
+        pool.running.retain(|device, _| *device == 1);
+        pool.begin_write(0, blocks(1, 1));
+        let is_idle = |pool: &Pool| pool.workers().all(|it| it.env.counters.journal_pending.load(Relaxed) == 0);
+        pool.until("the primary's disk is idle", is_idle).await;
+        let primary = pool.worker(1);
+        assert!(primary.env.counters.waiting.load(Relaxed));
+        assert!(!primary.env.counters.is_io_waiting(MonotonicTime::now()));
     });
 }
