@@ -1,4 +1,5 @@
-//! A Raft group of this build and the previous release. Even-numbered MDMs run the previous release.
+//! A Raft group of this build and the previous release. Even-numbered MDMs and servers, and the client, run the
+//! previous release. Without such a server, a group of this build would begin its own format.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command, time::Instant};
 
@@ -33,14 +34,16 @@ fn each_release_leads_through_kills_transfers_snapshots_and_membership_changes()
     };
     // This build may begin its own format with the first pool or a restore, so the previous release does both.
     let cluster = Cluster::start_prepared(COUNTS, |dir, offset| {
-        for words in [format!("up --no-mgmt {COUNTS} --device-size 1GiB --port-offset {offset}"), "down".to_owned()] {
-            run_previous(dir, &format!("{words} --dir {}", dir.display()));
-        }
+        let flags = format!("--no-mgmt {COUNTS} --device-size 1GiB --port-offset {offset} --dir {}", dir.display());
+        run_previous(dir, &format!("up {flags}"));
     });
     // The log of a restored cluster lacks its beginning, so every member that joins is sent a snapshot.
     let backup = mdm_restore::back_up(&cluster);
     let first = mdm_restore::restore_by(&cluster, &backup, |words| run_previous(&cluster.dir(), words));
     mdm_restore::end_recovery(&cluster);
+    cluster.kill("sds1");
+    cluster.wait_until_dead("sds1");
+    let _upgraded = cluster.start_daemon("sds1");
     let mut group = Group { cluster: &cluster, previous, daemons: [(1, first)].into(), volumes: 1 };
     under_io(&cluster, || {
         group.join(2, "add");
