@@ -155,6 +155,7 @@ fn run_on(
     }
     verdict.workloads = finish(running, healthy);
     if healthy {
+        nemeses.iter_mut().for_each(|(_, nemesis)| nemesis.end_io());
         let result = audit(&mut round, &mut verdict);
         healthy = conclude(&mut round, result, &mut verdict)?;
     }

@@ -12,11 +12,13 @@ use std::{
     path::Path,
     sync::{Condvar, Mutex, MutexGuard},
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rand::{Rng, RngExt as _};
 use rustix::fs::{FallocateFlags, fallocate};
+
+use super::{Request, Sickness};
 
 /// The unit that is written atomically, and that goes bad.
 pub(crate) const SECTOR: u64 = 4096;
@@ -44,6 +46,8 @@ struct State {
     marker: Vec<u8>,
     marked: BTreeSet<u64>,
     discards: u32,
+    /// With the time at which it ends.
+    sickness: Option<(Sickness, Instant)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -85,9 +89,17 @@ impl Drive {
         Ok((lost.len(), kept.len()))
     }
 
+    /// Also ends a sickness.
     pub(crate) fn power_on(&self) {
-        self.lock().power = Power::On;
+        let mut state = self.lock();
+        state.power = Power::On;
+        state.sickness = None;
         self.power_changed.notify_all();
+    }
+
+    /// Makes the disk sick until that time, when a request that is still delayed succeeds.
+    pub(crate) fn sicken(&self, sickness: Sickness, until: Instant) {
+        self.lock().sickness = Some((sickness, until));
     }
 
     /// Fails every read of this sector until it is written.
@@ -124,6 +136,7 @@ impl Drive {
     }
 
     pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.suffer(Request::Read)?;
         match powered(self.lock())?.bad.range(sectors(offset, length)).next() {
             Some(_) => Err(io::ErrorKind::InvalidData.into()),
             None => self.content(offset, length),
@@ -131,6 +144,7 @@ impl Drive {
     }
 
     pub(super) fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.suffer(Request::Write)?;
         let mut state = powered(self.lock())?;
         if state.cache.len() >= CACHE_SECTORS {
             state.cache.clear();
@@ -148,6 +162,7 @@ impl Drive {
     }
 
     pub(super) fn flush(&self) -> io::Result<()> {
+        self.suffer(Request::Flush)?;
         thread::sleep(FLUSH_TIME);
         let mut state = powered(self.lock())?;
         if state.power == Power::Failing && state.cache.len() > 1 {
@@ -166,6 +181,16 @@ impl Drive {
         state.discards += 1;
         state.cache.retain(|sector, _| !(offset..offset + length).contains(sector));
         Ok(fallocate(&self.image, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, length)?)
+    }
+
+    fn suffer(&self, request: Request) -> io::Result<()> {
+        let state = self.lock();
+        let Some((sickness, until)) = state.sickness.filter(|(it, _)| it.affects.contains(&request)) else {
+            return Ok(());
+        };
+        let left = until.saturating_duration_since(Instant::now());
+        drop(self.power_changed.wait_timeout_while(state, sickness.delay.min(left), |state| state.sickness.is_some()));
+        if sickness.fails && sickness.delay < left { Err(io::ErrorKind::InvalidData.into()) } else { Ok(()) }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -5,6 +5,7 @@
 
 mod drive;
 mod server;
+mod sickness;
 
 use std::{
     fs::{self, File},
@@ -21,6 +22,7 @@ use std::{
 };
 
 pub(crate) use drive::{DISCARD_TIME, Drive, SECTOR};
+pub(crate) use sickness::{Request, Sickness};
 
 use crate::network::tool;
 

@@ -4,6 +4,7 @@
 //! losing data. So every violation is a bug.
 
 pub mod acceptance;
+mod application;
 pub(super) mod audit;
 mod cluster_changes;
 pub(super) mod coded;
@@ -48,8 +49,8 @@ pub fn for_raw_disks() -> Vec<NemesisKind> {
 
 /// Returns the nemeses that run only if they are named.
 pub fn optional() -> Vec<NemesisKind> {
-    let links = [links::KIND, links::outage::KIND, links::half_outage::KIND];
-    [&links, mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
+    let single = [links::KIND, links::outage::KIND, links::half_outage::KIND, outages::UNPLUG];
+    [&single, mixed::KINDS, scenarios::KINDS, acceptance::KINDS].concat()
 }
 
 /// A nemesis that a run can select.
@@ -74,6 +75,9 @@ pub trait Nemesis {
     /// # Errors
     /// If the fault cannot be injected or undone, or the product misbehaves. This ends and fails the run.
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError>;
+
+    /// Ends the nemesis's own IO, in a healthy cluster. The audit needs volumes that no longer change.
+    fn end_io(&mut self) {}
 }
 
 /// What a nemesis is given for one round.

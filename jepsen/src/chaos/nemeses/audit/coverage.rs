@@ -12,12 +12,11 @@ pub(super) struct Coverage {
 
 impl Coverage {
     /// Fails while a replica moves, or a rebalance that has begun will move more.
-    pub(super) fn at_rest(cluster: &Cluster) -> Result<Self, ClusterError> {
+    pub(super) fn at_rest(cluster: &Cluster, copies: usize) -> Result<Self, ClusterError> {
         if let Some(job) = cluster.rows("rebuild list --unfinished -o json", &[])?.first() {
             return Err(ClusterError::Unexpected(format!("a job does not end: {job}")));
         }
         let pgs = replicated(cluster)?;
-        let copies = cluster.features().copies() as usize;
         match pgs.iter().find(|pg| pg.copies.len() > copies || pg.in_sync.len() != pg.copies.len()) {
             Some(pg) => Err(ClusterError::Unexpected(format!("PG {} does not come to rest: {pg:?}", pg.id))),
             None => Ok(Self { pgs, read: BTreeSet::new() }),

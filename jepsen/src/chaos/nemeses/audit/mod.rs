@@ -13,17 +13,17 @@ use super::{
     Round, coded,
     steps::{self, STEP_TIMEOUT},
 };
-use crate::cluster::{ClusterError, Process, Role};
+use crate::cluster::{Cluster, ClusterError, Process, Role};
 
 /// Reads everything without each server in turn, or each pair if the pool has three copies. A coded pool is also read
 /// without m servers.
 pub(in crate::chaos) fn run(round: &mut Round<'_>) -> Result<(), ClusterError> {
     // A replica that moves would be replaced by a copy of the primary's before it is read.
     steps::run(round, "settings set rebalance.auto=0")?;
-    let mut coverage = round.cluster.wait_while_running(STEP_TIMEOUT, || Coverage::at_rest(round.cluster))?;
+    let copies = round.cluster.wait_while_running(STEP_TIMEOUT, || copies(round.cluster))?;
+    let mut coverage = round.cluster.wait_while_running(STEP_TIMEOUT, || Coverage::at_rest(round.cluster, copies))?;
     let contents = Contents::read(round)?;
-    let features = round.options.features;
-    for down in subsets(&round.cluster.processes_of(Role::Sds), features.copies() as usize - 1) {
+    for down in subsets(&round.cluster.processes_of(Role::Sds), copies - 1) {
         steps::restarting(round, &down, |round| {
             down.iter().try_for_each(|server| steps::kill(round, *server))?;
             contents.compare(round, &format!("with {} down", steps::names(&down)))?;
@@ -34,10 +34,18 @@ pub(in crate::chaos) fn run(round: &mut Round<'_>) -> Result<(), ClusterError> {
     }
     let unread = round.cluster.wait_while_running(STEP_TIMEOUT, || coverage.unread(round.cluster))?;
     round.expect(unread.is_empty(), format!("each replica outside coded pools was read alone; not read: {unread:?}"));
-    if features.erasure.is_some() {
+    if round.options.features.erasure.is_some() {
         coded::without_servers(round, |round, when| contents.compare(round, when))?;
     }
     steps::run(round, "settings reset rebalance.auto")
+}
+
+/// Returns the copies of the replicated pools. A nemesis may have raised those of the default pool.
+fn copies(cluster: &Cluster) -> Result<usize, ClusterError> {
+    let configured = u64::from(cluster.features().copies());
+    let pools = cluster.rows("pool list -o json", &[])?;
+    let default = pools.iter().find(|pool| pool["name"] == "default" && cluster.features().erasure.is_none());
+    Ok(default.and_then(|pool| pool["copies"].as_u64()).unwrap_or(configured) as usize)
 }
 
 /// Returns all choices of `size` servers.

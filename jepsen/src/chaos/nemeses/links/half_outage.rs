@@ -13,8 +13,7 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use serde_json::Value;
 
 use super::{
-    MAX_WAIT,
-    application::Application,
+    Application, MAX_WAIT,
     outage::{EXPIRED, enable_grace},
 };
 use crate::{
@@ -78,6 +77,10 @@ impl Nemesis for HalfOutage {
         self.inject(round, cause)?;
         let failure = self.applications.iter().find_map(|(_, application)| application.failure());
         failure.map_or(Ok(()), |why| Err(ClusterError::Unexpected(why)))
+    }
+
+    fn end_io(&mut self) {
+        self.applications.drain(..).for_each(|(_, application)| application.end());
     }
 }
 

@@ -3,7 +3,6 @@
 //! Each round deals the processes out to at least five machines, so the leader may be anywhere. A process has a network
 //! namespace of its own, and a fault between two machines breaks the links between all their processes.
 
-mod application;
 pub(super) mod half_outage;
 pub(super) mod outage;
 mod repair;
@@ -18,8 +17,7 @@ use pflex_testing::links::{Fault, Hosts, Port, Site, describe, is_acceptable, ra
 use rand::{RngExt as _, seq::SliceRandom as _};
 use serde_json::Value;
 
-use self::application::Application;
-use super::{Nemesis, NemesisKind, Round, hosts_unavailable, outages::network, steps};
+use super::{Nemesis, NemesisKind, Round, application::Application, hosts_unavailable, outages::network, steps};
 use crate::{
     cluster::{Cluster, ClusterError, Process, Role, default_ports, links::Link},
     network::PacketAction,
@@ -93,6 +91,10 @@ impl Nemesis for Links {
         self.heal(round, &machines, &served)?;
         let failed = self.applications.iter().find_map(|(client, it)| Some(format!("{client}: {}", it.failure()?)));
         failed.map_or(Ok(()), |why| Err(ClusterError::Unexpected(why)))
+    }
+
+    fn end_io(&mut self) {
+        self.applications.drain(..).for_each(|(_, application)| application.end());
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 use pflex_testing::links::{describe, random_faults};
 use rand::RngExt as _;
 
-use super::{MAX_WAIT, application::Application, deal, links};
+use super::{Application, MAX_WAIT, deal, links};
 use crate::{
     chaos::nemeses::{
         Nemesis, NemesisKind, Round, hosts_unavailable,

@@ -32,6 +32,9 @@ pub(super) const KINDS: &[NemesisKind] = &[
     kind!("overlap", overlap::round, needs_hosts: true, "overlaps a partition with three kills or freezes"),
 ];
 
+pub(super) const UNPLUG: NemesisKind =
+    kind!("unplug-leader-host", process::unplug_leader_host, needs_hosts: true, "silences the MDM leader and a server");
+
 /// Returns why this machine or user cannot give each process its own host, if so.
 pub fn hosts_unavailable() -> Option<String> {
     static REASON: OnceLock<Option<String>> = OnceLock::new();

@@ -4,15 +4,18 @@ use std::ops::Range;
 
 use rand::{RngExt as _, seq::SliceRandom as _};
 
-use super::steps;
+use super::{network, steps};
 use crate::{
     chaos::nemeses::Round,
     cluster::{ClusterError, Process, Role},
+    network::PacketAction,
 };
 
 /// Both ranges span the election timeout and the 3 s after which a silent server is declared down.
 const KILL_MS: Range<u64> = 200..5_000;
 const PAUSE_MS: Range<u64> = 500..6_000;
+/// Long enough that IO resumes without the victims.
+const UNPLUGGED_MS: Range<u64> = 8_000..10_000;
 
 pub(super) fn kill_leader(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let leader = steps::leader(round.cluster)?;
@@ -51,6 +54,18 @@ pub(super) fn kill_leader_host(round: &mut Round<'_>) -> Result<(), ClusterError
     let leader = steps::leader(round.cluster)?;
     let server = steps::any(round, Role::Sds);
     kill_these(round, &[leader, server])
+}
+
+/// A host without power refuses no connection, so only timeouts reveal its end.
+pub(super) fn unplug_leader_host(round: &mut Round<'_>) -> Result<(), ClusterError> {
+    let victims = [steps::leader(round.cluster)?, steps::any(round, Role::Sds)];
+    steps::restarting(round, &victims, |round| {
+        round.cluster.isolate(&victims, PacketAction::Dropped)?;
+        victims.iter().try_for_each(|victim| steps::kill(round, *victim))?;
+        steps::hold_down(round, &victims, UNPLUGGED_MS)?;
+        network::heal(round)?;
+        victims.iter().try_for_each(|victim| steps::start(round, *victim))
+    })
 }
 
 pub(super) fn pause_server(round: &mut Round<'_>) -> Result<(), ClusterError> {

@@ -5,6 +5,7 @@ mod bad_sectors;
 mod handed_disk;
 mod large_delete;
 mod pulled_disk;
+mod sick_disk;
 mod torn_writes;
 
 use std::{
@@ -34,6 +35,7 @@ pub(in crate::chaos::nemeses) const KINDS: &[NemesisKind] = &[
     bad_journal::KIND,
     torn_writes::KIND,
     pulled_disk::KIND,
+    sick_disk::KIND,
     large_delete::KIND,
     handed_disk::KIND,
 ];

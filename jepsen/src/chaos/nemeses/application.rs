@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    thread,
+    thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
 
@@ -19,7 +19,10 @@ const PAUSE: Duration = Duration::from_millis(10);
 const IO_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Its thread ends after it is dropped.
-pub(super) struct Application(Arc<Mutex<Progress>>);
+pub(super) struct Application {
+    progress: Arc<Mutex<Progress>>,
+    thread: JoinHandle<()>,
+}
 
 struct Progress {
     operations: u64,
@@ -40,13 +43,13 @@ impl Application {
         };
         let mut disk = cluster.wait_while_running(STEP_TIMEOUT, open)?;
         let progress = Progress { operations: 0, since: Instant::now(), longest: Duration::ZERO, failure: None };
-        let application = Self(Arc::new(Mutex::new(progress)));
-        let shared = Arc::downgrade(&application.0);
-        thread::spawn(move || {
+        let progress = Arc::new(Mutex::new(progress));
+        let shared = Arc::downgrade(&progress);
+        let thread = thread::spawn(move || {
             for nth in 0.. {
                 let result = step(&mut disk, nth);
-                let Some(application) = shared.upgrade().map(Self) else { return };
-                let mut progress = application.progress();
+                let Some(progress) = shared.upgrade() else { return };
+                let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
                 progress.longest = progress.longest.max(progress.since.elapsed());
                 (progress.operations, progress.since, progress.failure) = (nth + 1, Instant::now(), result.err());
                 if progress.failure.is_some() {
@@ -54,7 +57,13 @@ impl Application {
                 }
             }
         });
-        Ok(application)
+        Ok(Self { progress, thread })
+    }
+
+    /// Waits for the last request.
+    pub(super) fn end(self) {
+        drop(self.progress);
+        self.thread.join().expect("an application does not panic");
     }
 
     pub(super) fn reset(&self) {
@@ -81,7 +90,7 @@ impl Application {
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
