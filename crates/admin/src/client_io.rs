@@ -75,6 +75,6 @@ mod tests {
         io.add("gateway", Some(SdcStats { hosts, ..flowing }));
         assert_eq!(io.unknown, ["silent", "older"]);
         let [(name, finding)] = &io.blocked[..] else { panic!("{io:?}") };
-        assert!(name == "gateway" && finding.cause.contains("volume db has waited for 9s"), "{finding:?}");
+        assert!(name == "gateway" && finding.cause.contains("volume db has waited for 9 s"), "{finding:?}");
     }
 }

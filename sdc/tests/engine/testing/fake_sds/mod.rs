@@ -22,6 +22,7 @@ use pflex_proto::ids::{
 use pflex_proto::pg_config::PgConfig;
 use pflex_proto::sizes_and_chunk_to_pg::{CHUNK_SIZE, pg_of};
 use pflex_sdc::engine::Routes;
+use pflex_testing::Ports;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::net::TcpListener;
@@ -109,6 +110,8 @@ pub(crate) struct FakeCluster {
     pub(crate) shared: Arc<Mutex<Shared>>,
     pub(crate) routes: Arc<Routes>,
     devices: BTreeMap<DeviceId, (Endpoint, Vec<JoinHandle<()>>)>,
+    /// Reserved, so that no other socket takes the port of a killed device.
+    ports: BTreeMap<DeviceId, Ports>,
 }
 
 impl FakeCluster {
@@ -159,6 +162,7 @@ impl FakeCluster {
             shared: Arc::new(Mutex::new(shared)),
             routes: Arc::new(Routes::new(&TlsContext::plaintext())),
             devices: BTreeMap::new(),
+            ports: BTreeMap::new(),
         };
         for id in 1..=count {
             cluster.start_device(DeviceId(id)).await;
@@ -173,9 +177,9 @@ impl FakeCluster {
 
     /// Starts a fake SDS for a device, on its old port if it had one.
     pub(crate) async fn start_device(&mut self, device: DeviceId) {
-        let port = self.devices.get(&device).map_or(0, |(endpoint, _)| endpoint.port());
+        let port = self.ports.entry(device).or_insert_with(|| Ports::consecutive(1)).base();
         let listener = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
-        let endpoint = Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
+        let endpoint = Endpoint::new("127.0.0.1", port);
         let shared = Arc::clone(&self.shared);
         let accepting = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();
