@@ -1,4 +1,4 @@
-//! Asks the clients whether their IO waits. Without a leader, their reports reach nobody.
+//! Asks the clients whether their IO waits. Without a leader, no MDM receives their reports.
 
 use std::time::Duration;
 

@@ -246,7 +246,8 @@ impl SdsManagement for ManagementService {
             why: device.why,
         };
         let refused = self.server.refused().into_iter().map(row).collect();
-        let (sds_id, outage) = (self.server.id.0, self.server.outage(now).map(Into::into));
+        let sds_id = self.server.id.0;
+        let outage = self.server.outage(now).map(Into::into);
         let directory = self.directory(now);
         let mut reply = Response::new(SdsStats { sds_id, devices, uptime_ms, log_time_ms, refused, outage, directory });
         reply.metadata_mut().insert(RELOADS_KEY, reloads.into());

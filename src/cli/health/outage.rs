@@ -92,7 +92,8 @@ fn guess_servers(mdms: &[Endpoint]) -> Contacts {
 /// Returns the directory of the first server that hears no leader. Besides the guessed servers, it tries this host's
 /// server, and those that this host's client knows.
 async fn find_directory(session: &Session) -> Option<Directory> {
-    let (mdms, tls) = (session.mdm().members(), session.tls());
+    let mdms = session.mdm().members();
+    let tls = session.tls();
     // This host's daemons may belong to another cluster.
     let is_ours = |directory: &Directory| mdms.iter().any(|mdm| directory.mdms.contains(&mdm.to_string()));
     let of_server = async |port: Endpoint| match probe::server(port, TIMEOUT, tls).await {
