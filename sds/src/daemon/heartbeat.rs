@@ -315,6 +315,7 @@ fn device_heartbeat(device: &crate::worker::DeviceHandle) -> DeviceBeat {
         resync_sent_bytes: device.counters.resync_sent_bytes.load(Ordering::Relaxed),
         disk_ios,
         disk_us,
+        crawling_ms: device.counters.meter.crawling_for(now).as_millis() as u64,
         // Load the scrub pass number before that pass's counters.
         scrub_pass: device.counters.scrub_pass.load(Ordering::Acquire),
         scrub_done: device.counters.scrub_done.load(Ordering::Relaxed),

@@ -1,13 +1,16 @@
 //! What follows from a disk's slow mark (`liveness::slow_disks`): whether primaries avoid the disk, and whether it may
-//! be drained automatically.
+//! be drained automatically. Also whether a disk that crawls may be declared down.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{
     DeviceReports, State, feature,
-    model::{Device, Setting},
+    model::{Device, Pg, Pool, Setting},
 };
 
 impl feature::Health {
@@ -21,6 +24,29 @@ impl feature::Health {
             slow.extend(device.slow.is_some().then_some(device.id));
         }
         pools.into_values().filter(|(all, slow)| slow.len() * 2 <= *all).flat_map(|(_, slow)| slow).collect()
+    }
+
+    /// Returns the devices that have crawled for the stall timeout, and without which every PG would take writes. No
+    /// crawling disk counts as a replica, and a pool in which over a quarter crawl is overloaded and keeps them all.
+    pub fn dispensable_devices(&self, crawling: &BTreeMap<DeviceId, Duration>) -> BTreeSet<DeviceId> {
+        let timeout = Duration::from_millis(self.settings().get(Setting::DeviceStall));
+        let is_sound = |device: &Device| {
+            device.alive && !crawling.contains_key(&device.id) && !self.topology().is_in_maintenance(device.sds)
+        };
+        let takes_writes = |pool: &Pool, pg: &Pg| {
+            let replicas = pg.config.in_sync.iter().filter_map(|member| self.device(member.device));
+            let is_holder = |device: &Device| is_sound(device) && pg.is_complete_holder(device.id);
+            replicas.filter(|device| is_sound(device)).count() >= pool.min_in_sync.max(1) as usize
+                && (pg.coding.is_none() || self.erasure().positions_in_service(pg, is_holder) >= pool.holders_to_seal())
+        };
+        let is_dispensable = |id: &DeviceId| {
+            let Some(pool) = self.device(*id).and_then(|device| self.pool(device.pool?)) else { return false };
+            let devices: Vec<_> = self.all_devices().filter(|device| device.pool == Some(pool.id)).collect();
+            let crawlers = devices.iter().filter(|device| crawling.contains_key(&device.id)).count();
+            let mut pgs = self.pgs_of(pool.id).filter(|pg| pg.replicas.contains(id));
+            crawlers <= (devices.len() / 4).max(1) && pgs.all(|pg| takes_writes(pool, pg))
+        };
+        crawling.iter().filter(|(_, length)| **length >= timeout).map(|(id, _)| *id).filter(is_dispensable).collect()
     }
 
     /// Returns the one device to drain now, of those that have stayed slow.

@@ -26,6 +26,8 @@ pub(crate) struct DeviceHeartbeat {
     pub(crate) resync: (u64, u64),
     /// Disk operations and their total latency in microseconds, since the process started.
     pub(crate) disk: (u64, u64),
+    /// For how long the disk has completed only a few operations, and has always had a very slow one.
+    pub(crate) crawling_for: Duration,
     /// The device's disk fault counters since it was last opened (its incarnation).
     pub(crate) faults: DeviceFaults,
     pub(crate) scrub: ReportedScrub,
@@ -55,6 +57,7 @@ pub(super) struct DeviceEntry {
     /// When the device last completed an IO or was idle.
     last_progress: Instant,
     failed: Option<String>,
+    pub(super) crawling_for: Duration,
     pub(super) resync: Resync,
     pub(super) faults: DeviceFaults,
     pub(super) scrub: ReportedScrub,
@@ -73,6 +76,7 @@ impl DeviceEntry {
             completed_ios: heartbeat.completed_ios,
             last_progress: now,
             failed: None,
+            crawling_for: Duration::ZERO,
             resync: Resync::default(),
             faults: heartbeat.faults,
             scrub: heartbeat.scrub,
@@ -105,6 +109,7 @@ impl DeviceEntry {
             self.resync_sent = (sent, now);
         }
         self.disk = heartbeat.disk;
+        self.crawling_for = heartbeat.crawling_for;
         (self.faults, self.scrub) = (heartbeat.faults, heartbeat.scrub);
         self.journal_groups = heartbeat.journal_groups;
         self.space = heartbeat.space;
@@ -131,5 +136,11 @@ impl DeviceEntry {
         }
         let stalled = now.saturating_duration_since(self.last_progress);
         (stalled >= stalled_after).then(|| format!("completed no IO for {}", format_duration(stalled)))
+    }
+
+    /// Like [`Self::failure_reason`], for a disk that the cluster can do without.
+    pub(super) fn crawl_reason(&self, stalled_after: Duration) -> Option<String> {
+        let length = format_duration(self.crawling_for);
+        (self.crawling_for >= stalled_after).then(|| format!("completed only a few, very slow operations in {length}"))
     }
 }

@@ -201,6 +201,11 @@ impl Liveness {
         self.tracker().disks()
     }
 
+    /// Returns the disks that crawl, and for how long they have.
+    pub(crate) fn crawling(&self) -> BTreeMap<DeviceId, Duration> {
+        self.tracker().crawling(Instant::now())
+    }
+
     /// Returns each device's disk fault counters and scrub progress, from the latest heartbeats.
     pub(crate) fn faults(&self) -> BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)> {
         self.tracker().faults(Instant::now())

@@ -117,8 +117,10 @@ impl Reconciler {
             self.propose_all(mark_renewal.command_if_due(&self.group).into_iter().collect()).await;
             self.probe();
             let now = self.group.log_time();
-            let (_, (mut servers, settings, hold)) =
-                self.group.read_stale(|state| (registered_sds(state, now), state.settings(), state.eviction_hold()));
+            let crawling = self.liveness.crawling();
+            let (_, (mut servers, settings, hold)) = self
+                .group
+                .read_stale(|state| (registered_sds(state, now, &crawling), state.settings(), state.eviction_hold()));
             for server in servers.iter_mut().filter(|server| !server.alive) {
                 let (arbiter, now) = self.liveness.links();
                 server.is_damped |= arbiter.withholds(now, server.sds);
@@ -366,7 +368,8 @@ async fn is_connection_refused(address: &str, networks: &Networks) -> bool {
 
 /// Lists all registered SDSs for the failure detector. Makes one pass over the devices, because it runs twenty times a
 /// second.
-fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
+fn registered_sds(state: &State, now: LogTime, crawling: &BTreeMap<DeviceId, Duration>) -> Vec<RegisteredSds> {
+    let dispensable = state.health().dispensable_devices(crawling);
     let mut devices: BTreeMap<SdsId, Vec<&Device>> = BTreeMap::new();
     for device in state.all_devices() {
         devices.entry(device.sds).or_default().push(device);
@@ -388,6 +391,7 @@ fn registered_sds(state: &State, now: LogTime) -> Vec<RegisteredSds> {
                     .filter(|device| !device.alive && state.health().device_readmission_time(device.id, now).is_some())
                     .map(|device| device.id)
                     .collect(),
+                dispensable_devices: devices.iter().map(|d| d.id).filter(|id| dispensable.contains(id)).collect(),
             }
         })
         .collect()

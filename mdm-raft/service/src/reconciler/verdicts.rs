@@ -93,6 +93,7 @@ mod tests {
                 devices: Vec::new(),
                 is_damped: false,
                 damped_devices: Vec::new(),
+                dispensable_devices: Vec::new(),
             })
             .collect();
         let (start, thresholds) = (Instant::now(), Thresholds::from_settings(&Settings::default()));

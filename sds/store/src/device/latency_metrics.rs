@@ -15,7 +15,10 @@ use std::{
 use pflex_common::{clock::MonotonicTime, telemetry::latency_histogram::Histogram};
 use slab::Slab;
 
-use super::{AlignedBuffer, Completion, Device, DiskLayout, FinishedRead, Op, OpKind, ReadTag, Started};
+use super::{
+    AlignedBuffer, Completion, Device, DiskLayout, FinishedRead, Op, OpKind, ReadTag, Started,
+    crawl::{self, Crawl, Moment},
+};
 
 /// A device's latency statistics. Latencies run from submission to completion.
 #[derive(Debug, Default)]
@@ -30,10 +33,13 @@ pub struct LatencyMeter {
     pub syncs: Histogram,
     completed: AtomicU64,
     completed_writes: AtomicU64,
+    /// Writes that the page cache has absorbed, and that so say nothing about the disk.
+    absorbed_writes: AtomicU64,
     /// The total latency of the device's completed foreground IO operations, in microseconds.
     spent_us: AtomicU64,
     /// When each foreground operation in flight began. Background operations do not indicate a hung disk.
-    in_flight: Mutex<Slab<MonotonicTime>>,
+    in_flight: Mutex<Slab<Moment>>,
+    crawl: Mutex<Option<Crawl>>,
 }
 
 impl LatencyMeter {
@@ -42,15 +48,30 @@ impl LatencyMeter {
         if !kind.is_foreground() {
             return done;
         }
-        let (meter, timer) = (Arc::clone(self), self.in_flight().insert(MonotonicTime::now()));
+        let (meter, timer) = (Arc::clone(self), self.begin());
         Box::new(move |outcome| {
             meter.end(timer, kind, MonotonicTime::now());
             done(outcome);
         })
     }
 
+    fn begin(&self) -> usize {
+        self.in_flight().insert(self.moment(MonotonicTime::now()))
+    }
+
+    fn moment(&self, at: MonotonicTime) -> Moment {
+        Moment { at, completed: self.completed.load(Relaxed).saturating_sub(self.absorbed_writes.load(Relaxed)) }
+    }
+
     fn end(&self, timer: usize, kind: OpKind, now: MonotonicTime) {
-        let took = now.since(self.in_flight().remove(timer));
+        let began = self.in_flight().remove(timer);
+        let took = now.since(began.at);
+        if took >= crawl::SLOW {
+            let mut crawl = self.crawl();
+            *crawl = Some(Crawl::with(*crawl, began, self.moment(now)));
+        } else if kind == OpKind::Write {
+            self.absorbed_writes.fetch_add(1, Relaxed);
+        }
         match kind {
             OpKind::Read => self.reads.record(took),
             OpKind::Write => self.writes.record(took),
@@ -65,8 +86,22 @@ impl LatencyMeter {
         self.spent_us.fetch_add(u64::try_from(took.as_micros()).unwrap_or(u64::MAX), Relaxed);
     }
 
-    fn in_flight(&self) -> MutexGuard<'_, Slab<MonotonicTime>> {
+    fn in_flight(&self) -> MutexGuard<'_, Slab<Moment>> {
         self.in_flight.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn crawl(&self) -> MutexGuard<'_, Option<Crawl>> {
+        self.crawl.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns for how long the disk has completed only a few operations, and has always had a very slow one.
+    pub fn crawling_for(&self, now: MonotonicTime) -> Duration {
+        let oldest = self.in_flight().iter().map(|(_, began)| *began).min_by_key(|began| began.at);
+        let mut crawl = *self.crawl();
+        if let Some(began) = oldest.filter(|began| now.since(began.at) >= crawl::SLOW) {
+            crawl = Some(Crawl::with(crawl, began, self.moment(now)));
+        }
+        crawl.map_or(Duration::ZERO, |crawl| crawl.length(self.moment(now)))
     }
 
     /// Returns the number of completed foreground operations, failed or not, and their total latency in microseconds.
@@ -81,7 +116,7 @@ impl LatencyMeter {
 
     /// Returns the age of the device's oldest foreground IO in flight, which reveals a hung disk.
     pub fn oldest_in_flight(&self, now: MonotonicTime) -> Option<Duration> {
-        self.in_flight().iter().map(|(_, begun)| now.since(*begun)).max()
+        self.in_flight().iter().map(|(_, begun)| now.since(begun.at)).max()
     }
 }
 
@@ -122,7 +157,7 @@ impl Device for TimedDevice {
     }
 
     fn start_read(&self, offset: u64, length: usize, tag: ReadTag) -> Started {
-        let timer = self.meter.in_flight().insert(MonotonicTime::now());
+        let timer = self.meter.begin();
         let started = self.inner.start_read(offset, length, ReadTag { timer: timer as u32, ..tag });
         if !matches!(started, Started::Queued) {
             self.meter.in_flight().remove(timer);

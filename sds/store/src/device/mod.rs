@@ -13,6 +13,7 @@ mod aligned_buffer;
 pub mod attached_volume;
 mod bad_blocks;
 mod batched_writes;
+mod crawl;
 mod creation;
 pub mod detect_thin_provisioning;
 mod direct_io;

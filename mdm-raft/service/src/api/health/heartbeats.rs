@@ -330,6 +330,7 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
         failed: device.failed.then_some(device.why),
         resync: (device.resync_left_bytes, device.resync_sent_bytes),
         disk: (device.disk_ios, device.disk_us),
+        crawling_for: Duration::from_millis(device.crawling_ms),
         faults: DeviceFaults {
             incarnation: Incarnation(device.incarnation),
             repaired_blocks: device.repaired_blocks,

@@ -91,6 +91,8 @@ pub(crate) struct RegisteredSds {
     pub(crate) is_damped: bool,
     /// The server's devices that have gone down repeatedly and must wait before they return to service.
     pub(crate) damped_devices: Vec<DeviceId>,
+    /// The server's devices that crawl, and without which all PGs would take writes.
+    pub(crate) dispensable_devices: Vec<DeviceId>,
 }
 
 /// A failure detection result for one SDS process.
@@ -333,6 +335,12 @@ impl Tracker {
             .collect()
     }
 
+    /// Returns the disks that crawl, for however short a time.
+    pub(super) fn crawling(&self, now: Instant) -> BTreeMap<DeviceId, Duration> {
+        let devices = self.recent_entries(now).flat_map(|entry| &entry.devices);
+        devices.map(|(id, device)| (*id, device.crawling_for)).filter(|(_, length)| !length.is_zero()).collect()
+    }
+
     /// Returns the last reported latency counters of each disk.
     pub(super) fn disks(&self) -> BTreeMap<DeviceId, DiskLatency> {
         let devices = self.entries.values().filter(|entry| entry.has_heartbeat).flat_map(|entry| &entry.devices);
@@ -473,7 +481,7 @@ impl Entry {
             return None;
         }
         let failure_of =
-            |device: &(DeviceId, Incarnation, bool)| self.device_down_reason(now, device.0, device.1, thresholds);
+            |device: &(DeviceId, Incarnation, bool)| self.device_down_reason(now, row, device.0, device.1, thresholds);
         let may_readmit = |device: &DeviceId| !row.damped_devices.contains(device);
         if !row.alive {
             if row.is_damped {
@@ -535,12 +543,17 @@ impl Entry {
     fn device_down_reason(
         &self,
         now: Instant,
+        row: &RegisteredSds,
         device: DeviceId,
         incarnation: Incarnation,
         thresholds: &Thresholds,
     ) -> Option<String> {
         let entry = self.devices.get(&device).filter(|entry| entry.incarnation == incarnation)?;
-        entry.failure_reason(now, thresholds.stall_timeout).map(|why| format!("device {device} {why}"))
+        let mut why = entry.failure_reason(now, thresholds.stall_timeout);
+        if why.is_none() && row.dispensable_devices.contains(&device) {
+            why = entry.crawl_reason(thresholds.stall_timeout);
+        }
+        why.map(|why| format!("device {device} {why}"))
     }
 }
 

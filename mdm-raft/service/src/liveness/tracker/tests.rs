@@ -19,6 +19,7 @@ fn registered_sds(alive: bool) -> Vec<RegisteredSds> {
         devices: vec![(DeviceId(1), Incarnation(1), alive)],
         is_damped: false,
         damped_devices: Vec::new(),
+        dispensable_devices: Vec::new(),
     }]
 }
 
@@ -73,6 +74,7 @@ fn parsed_heartbeat(completed_ios: u64, waiting: bool) -> ParsedHeartbeat {
         failed: None,
         resync: (0, 0),
         disk: (0, 0),
+        crawling_for: Duration::ZERO,
         faults: DeviceFaults::default(),
         scrub: ReportedScrub::default(),
         journal_groups: 0,
@@ -430,6 +432,22 @@ fn a_stalled_device_goes_down_and_returns_with_progress() {
 }
 
 #[test]
+fn a_crawling_device_goes_down_only_if_it_is_dispensable() {
+    for dispensable_devices in [vec![DeviceId(1)], Vec::new()] {
+        let start = Instant::now();
+        let expected = (!dispensable_devices.is_empty()).then_some(5_000);
+        let servers = [RegisteredSds { dispensable_devices, ..registered_sds(true).remove(0) }];
+        let found = first_verdict(&mut Tracker::default(), start, 10_000, &servers, |tracker, ms| {
+            let mut heartbeat = parsed_heartbeat(ms, true);
+            heartbeat.devices[0].crawling_for = Duration::from_millis(ms);
+            tracker.record_heartbeat(start + Duration::from_millis(ms), ONE, &heartbeat);
+        });
+        assert!(found.iter().all(|(_, verdict)| matches!(verdict, LivenessVerdict::DevicesDown { .. })));
+        assert_eq!(found.map(|(ms, _)| ms), expected);
+    }
+}
+
+#[test]
 fn a_new_process_starts_afresh() {
     let start = Instant::now();
     let mut tracker = Tracker::default();
@@ -453,6 +471,7 @@ fn simultaneous_failures_are_held_together_despite_staggered_heartbeats() {
             devices: Vec::new(),
             is_damped: false,
             damped_devices: Vec::new(),
+            dispensable_devices: Vec::new(),
         })
         .collect();
     let thresholds = Thresholds::from_settings(&Settings::default());
@@ -489,6 +508,7 @@ fn the_guard_holds_timeouts_but_not_a_proof_of_death() {
             devices: Vec::new(),
             is_damped: false,
             damped_devices: Vec::new(),
+            dispensable_devices: Vec::new(),
         })
         .collect();
     let thresholds = Thresholds::from_settings(&Settings::default());

@@ -1,5 +1,7 @@
 //! Tests of what follows from a disk's slow mark: its primaries move, and it may be drained.
 
+use std::time::Duration;
+
 use pflex_proto::ids::{ByteCount, DeviceId};
 
 use crate::{
@@ -34,6 +36,20 @@ fn assert_not_drained(world: &World, reports: &DeviceReports, words: &str) {
     assert_eq!(world.state.health().slow_device_to_drain([DeviceId(2)], reports), None);
     let why = world.state.health().slow_drain_obstacle(world.state.device(DeviceId(2)).unwrap(), reports).unwrap();
     assert!(why.contains(words), "{why}");
+}
+
+#[test]
+fn a_crawling_disk_is_dispensable_only_if_every_pg_takes_writes_without_it() {
+    let dispensable = |world: &World, crawling: &[(u32, u64)]| {
+        let crawling = crawling.iter().map(|(id, seconds)| (DeviceId(*id), Duration::from_secs(*seconds))).collect();
+        Vec::from_iter(world.state.health().dispensable_devices(&crawling).into_iter().map(|id| id.0))
+    };
+    let mut world = cluster(4);
+    assert_eq!(dispensable(&world, &[(2, 5)]), [2]);
+    assert_eq!(dispensable(&world, &[(2, 4)]), [0; 0], "too short");
+    assert_eq!(dispensable(&world, &[(2, 5), (3, 1)]), [0; 0], "the pool is overloaded");
+    world.ok(lost(3, 3));
+    assert_eq!(dispensable(&world, &[(2, 5)]), [0; 0], "a slow replica is better than none");
 }
 
 #[test]
