@@ -1,8 +1,10 @@
 //! Data that passes through the data thread together with its checksums, so that no block is checksummed twice.
 
 use bytes::Bytes;
-use pflex_checksum::{ChecksumKind, first_damaged};
+use pflex_checksum::{Checksum, ChecksumKind, first_damaged};
 use pflex_proto::{data::BlockSums, sizes_and_chunk_to_pg::BLOCK_SIZE};
+
+use crate::store::lost_block;
 
 /// Data of a chunk and, if it is whole blocks, the checksum of each 4 KiB block.
 #[derive(Clone, Debug)]
@@ -31,6 +33,19 @@ impl Payload {
     #[cfg(test)]
     pub(crate) fn computed(data: Bytes) -> Self {
         Self::new(ChecksumKind::Crc32c, data)
+    }
+
+    /// Creates the placeholders of lost blocks with these checksums.
+    pub fn placeholders(checksums: &[Checksum]) -> Self {
+        let data: Vec<u8> = checksums.iter().copied().flat_map(lost_block::placeholder).collect();
+        Self::verified(data.into(), checksums)
+    }
+
+    /// Returns whether every block is a placeholder, so that none can be read as data.
+    pub fn is_placeholders(&self) -> bool {
+        let mut blocks = self.data.chunks(BLOCK_SIZE as usize).zip(self.checksums.iter());
+        self.data.len() == self.checksums.len() * BLOCK_SIZE as usize
+            && blocks.all(|(block, checksum)| lost_block::is_placeholder(block, *checksum))
     }
 
     /// Returns whether the checksums, if there are any, match the data.

@@ -48,7 +48,7 @@ impl Head {
     }
 }
 
-/// What consecutive blocks hold in one snapshot layer: data, zeros, nothing, or references to a stripe.
+/// What consecutive blocks hold in one snapshot layer: data, zeros, nothing, references to a stripe, or a loss.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RunContent<D> {
     /// The snapshot layer stores these bytes for the run of blocks.
@@ -59,13 +59,15 @@ pub enum RunContent<D> {
     Absent,
     /// These blocks are in a stripe. The run is their span, whose other blocks it does not change.
     Coded(Arc<CodedBlocks>),
+    /// The sender cannot read these blocks. The data is their placeholders, which only a resync may send (S13).
+    Lost(D),
 }
 
 impl<D> RunContent<D> {
     /// Returns the bytes of a run of blocks, unless the blocks are zeros, absent from their snapshot layer, or coded.
     pub const fn data(&self) -> Option<&D> {
         match self {
-            Self::Data(data) => Some(data),
+            Self::Data(data) | Self::Lost(data) => Some(data),
             Self::Zeros | Self::Absent | Self::Coded(_) => None,
         }
     }

@@ -50,6 +50,13 @@ pub const LIST_PAGE: usize = 8192;
 /// never waits for a list. It also tracks at most this many chunks that it cannot copy.
 pub const RESYNC_BACKLOG: usize = 256;
 
+/// A resync copies a block as lost once this many tries, over 3 s, have found it unreadable on every in-sync replica.
+pub const LOSS_CONFIRMATIONS: u8 = 3;
+
+/// Maximum blocks that one resync copies as lost. More suggest a fault of the whole disk, which may pass, and the joiner
+/// may have the best copy of them.
+pub const MAX_LOST_BLOCKS: u32 = 128;
+
 /// Maximum layers of a chunk stack that one message describes or copies.
 pub const PAGE_LAYERS: usize = 32;
 /// Maximum runs in a delta: one for each block of a page.

@@ -262,7 +262,9 @@ impl<D: Clone> Pg<D> {
             (Event::DeltaRead { round, chunk, delta, next }, Role::Primary(primary)) => {
                 primary.on_delta(base, cx, (round, chunk), delta, next);
             }
-            (Event::DeltaRead { round, chunk, delta: Some(delta), .. }, Role::Secondary(secondary)) => {
+            (Event::DeltaRead { round, chunk, delta: Some(delta), .. }, Role::Secondary(secondary))
+                if delta.lost_blocks() == 0 =>
+            {
                 base.send(cx, secondary.primary(), Body::Fix { round, chunk, delta, operations: Vec::new() });
             }
             (Event::UnreadableFound { round, chunk, version, blocks }, Role::Primary(primary)) => {

@@ -292,6 +292,14 @@ pub struct ChunkDelta<D> {
     pub more: bool,
 }
 
+impl<D> ChunkDelta<D> {
+    /// Returns the number of blocks that the sender cannot read.
+    pub fn lost_blocks(&self) -> u32 {
+        let lost = self.runs.iter().filter(|run| matches!(run.content, RunContent::Lost(_)));
+        lost.map(|run| u32::from(run.blocks)).sum()
+    }
+}
+
 /// A configuration change that a primary asks the MDM for, by compare-and-set on the epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposal {

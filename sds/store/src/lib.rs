@@ -50,6 +50,7 @@ mod grants;
 mod growth;
 mod journal;
 mod layers;
+pub mod lost_block;
 mod meta;
 mod mutations;
 mod pending_read;

@@ -31,6 +31,7 @@ use super::{
     chunk::{BlockSource, Chunk, assemble},
     error::{ReadError, RowError},
     journal::record::UnitId,
+    lost_block,
     pending_read::Read,
     small_reads::{self, SmallReads},
     types::{BlockRange, Checksums, ChunkState, ReadData, zero_checksums},
@@ -132,6 +133,9 @@ impl Store {
             return self.read_scattered(chunk, range);
         }
         let sources = entry.sources(range);
+        if let Err(error) = lost_block::check(chunk, range, &sources) {
+            return ready(Err(error));
+        }
         let checksums = sources.iter().map(BlockSource::checksum).collect();
         let version = entry.state().version();
         let on_disk = |source: &BlockSource| matches!(source, BlockSource::Disk { .. });

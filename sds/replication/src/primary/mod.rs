@@ -281,6 +281,10 @@ impl<D: Clone> Primary<D> {
         delta: Option<ChunkDelta<D>>,
         next: Option<LayerId>,
     ) {
+        let delta = delta.filter(|delta| match delta.lost_blocks() {
+            0 => true,
+            lost => self.resync.as_mut().is_some_and(|resync| resync.admits_loss(round, chunk, lost)),
+        });
         if !base.failed && self.on_scrub_delta(base, cx, (round, chunk), delta.as_ref()) {
             return;
         }
@@ -306,7 +310,10 @@ impl<D: Clone> Primary<D> {
                             return;
                         }
                         RepairSource::Unreachable => {}
-                        RepairSource::Nowhere => cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK }),
+                        RepairSource::Nowhere => {
+                            self.resync.iter_mut().for_each(|resync| resync.confirm_loss(round, chunk));
+                            cx.emit(Effect::Unreadable { chunk, extent: Extent::CHUNK });
+                        }
                     }
                 }
                 let held = &mut self.locks;

@@ -19,8 +19,7 @@ use crate::{
     replica::clear_failure,
     state::{Cx, ReplicaState},
     types::{
-        ChunkDelta, ChunkRange, Digests, EffectTicket, OrderedWrite, ReservationId, Round, RunContent, VersionPage,
-        WriteKind,
+        ChunkDelta, ChunkRange, Digests, EffectTicket, OrderedWrite, ReservationId, Round, VersionPage, WriteKind,
     },
 };
 
@@ -240,8 +239,7 @@ impl<D: Clone> Joiner<D> {
 
     /// Reserves slots for the blocks in layers above 0, which have no preallocated unit (layer rule L14).
     fn reserve_blocks(&mut self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, chunk: ChunkId, delta: ChunkDelta<D>) {
-        let above =
-            delta.runs.iter().filter(|run| run.layer != LayerId(0) && matches!(run.content, RunContent::Data(_)));
+        let above = delta.runs.iter().filter(|run| run.layer != LayerId(0) && run.content.data().is_some());
         let blocks = above.map(|run| u32::from(run.blocks)).sum();
         if blocks == 0 {
             return self.begin_chunk(base, cx, chunk, delta);

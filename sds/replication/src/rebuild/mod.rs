@@ -3,4 +3,5 @@
 mod chunk_copy;
 mod comparison;
 pub(super) mod joiner;
+mod losses;
 pub(super) mod source;

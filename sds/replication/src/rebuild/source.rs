@@ -15,7 +15,7 @@
 //! A chunk that the primary cannot read, or that the joiner has no space for, is deferred. Other chunks continue, its
 //! writes are not forwarded, and the joiner is not proposed until it is synced. If too many are deferred, the attempt
 //! stops tracking them, and so can neither forward writes nor complete. It still copies or deletes the other chunks,
-//! which may free the joiner's space, and then starts over.
+//! which may free the joiner's space, and then starts over. `losses` ends the wait for a few blocks that stay unreadable.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -24,6 +24,7 @@ use pflex_proto::ids::{ChunkId, LayerId, Member, Sequence};
 use super::{
     chunk_copy::{ChunkCopy, WaitingFor},
     comparison::ListComparison,
+    losses::Losses,
 };
 use crate::{
     backoff::Backoff,
@@ -96,6 +97,7 @@ pub(crate) struct Resync {
     too_large: BTreeSet<ChunkId>,
     /// Chunks that the primary could not read for the resync and has already tried to repair.
     repaired: BTreeSet<ChunkId>,
+    losses: Losses,
     /// Chunks that the resync has copied once without locking them, each with the layers written since it began.
     precopied: BTreeMap<ChunkId, BTreeSet<LayerId>>,
     /// The number of further chunks that the rebuild throttle allows to be copied.
@@ -118,6 +120,7 @@ impl Resync {
             backoff: Backoff::default(),
             too_large: BTreeSet::new(),
             repaired: BTreeSet::new(),
+            losses: Losses::default(),
             precopied: BTreeMap::new(),
             permits: 0,
         }
@@ -399,6 +402,18 @@ impl Resync {
     pub(crate) fn may_repair(&mut self, round: Round, chunk: ChunkId) -> bool {
         let ResyncStage::Syncing { syncing, .. } = &self.stage else { return false };
         round == self.stream.round && syncing.contains_key(&chunk) && self.repaired.insert(chunk)
+    }
+
+    /// Records that no in-sync replica can read a block of a chunk that is being copied.
+    pub(crate) fn confirm_loss(&mut self, round: Round, chunk: ChunkId) {
+        if round == self.stream.round {
+            self.losses.confirm(chunk);
+        }
+    }
+
+    /// Returns whether the joiner may get a delta that has lost `blocks`.
+    pub(crate) fn admits_loss(&mut self, round: Round, chunk: ChunkId, blocks: u32) -> bool {
+        round == self.stream.round && self.losses.admit(chunk, blocks)
     }
 
     /// Asks the resyncing replica for a chunk's digests again, to copy its next part or after a local repair.

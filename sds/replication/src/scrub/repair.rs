@@ -347,6 +347,9 @@ impl<D: Clone> Primary<D> {
             }
         }
         if let Some((join, round)) = self.resync.as_mut().zip(repair.joiner) {
+            if repaired == RepairResult::Lost {
+                join.confirm_loss(round, chunk);
+            }
             join.compare_again(base, cx, round, chunk);
         }
         if let Some((write, data)) = self.locks.resume_merge(chunk, done) {

@@ -125,10 +125,11 @@ impl DiskReader<'_> {
             (Purpose::Digests(_), _) if stored.is_none() => nothing(),
             (_, Ok(page)) => {
                 let completions = self.completions.clone();
+                let allows_loss = by_block && self.may_copy_losses(pg);
                 tokio::task::spawn_local(async move {
                     let page = page.finish().await;
                     let completion = if by_block || page.is_readable() {
-                        ReadCompletion::PageRead { pg, purpose, result: answer(request, &page).await }
+                        ReadCompletion::PageRead { pg, purpose, result: answer(request, &page, allows_loss).await }
                     } else {
                         ReadCompletion::PageUnreadable(Box::new(request))
                     };
@@ -141,16 +142,31 @@ impl DiskReader<'_> {
         self.deliver(pg, purpose, result);
     }
 
+    /// A move ends by deleting a replica, whose disk may yet give the block. A server of 0.6.0 knows no lost blocks.
+    fn may_copy_losses(&self, pg: PgId) -> bool {
+        let map = &self.env.map;
+        let (Some(config), Some(pool)) = (map.pgs.get(&pg), map.pools.get(&pg.pool)) else { return false };
+        let is_moving = match &config.coding {
+            Some(coding) => coding.leaving.is_some(),
+            None => config.replicas.len() > pool.copies as usize,
+        };
+        map.content_checks && !is_moving
+    }
+
     /// Coded blocks can be sent only by their tree. Those of a deleted one wait to be purged.
     fn has_deleted_stripes(&self, chunk: ChunkId) -> bool {
         self.env.map.is_tree_deleted(chunk.vtree) && self.store.summary(chunk).is_some_and(|it| it.stripe_count() > 0)
     }
 }
 
-async fn answer(Comparison { round, chunk, purpose, theirs, .. }: Comparison, page: &Page) -> Event<Payload> {
+async fn answer(request: Comparison, page: &Page, allows_loss: bool) -> Event<Payload> {
+    let Comparison { round, chunk, purpose, theirs, .. } = request;
     match purpose {
         Purpose::Digests(_) => Event::DigestsRead { round, chunk, digests: page.describe(theirs).await.digests },
         Purpose::Verify => Event::Verified { round, chunk, verified: page.describe(theirs).await },
-        Purpose::Delta => Event::DeltaRead { round, chunk, delta: page.delta(theirs).await, next: page.next() },
+        Purpose::Delta => {
+            let delta = page.delta(theirs).await.filter(|delta| allows_loss || delta.lost_blocks() == 0);
+            Event::DeltaRead { round, chunk, delta, next: page.next() }
+        }
     }
 }

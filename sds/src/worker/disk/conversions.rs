@@ -36,7 +36,9 @@ pub(crate) fn block_run_to_store_run(run: BlockRun<Payload>) -> Option<Run> {
     Some(match run.content {
         RunContent::Zeros | RunContent::Absent => Run::zeros(blocks),
         RunContent::Coded(_) => return None,
-        RunContent::Data(payload) => Run { blocks, checksums: payload.checksums.to_vec(), data: Some(payload.data) },
+        RunContent::Data(payload) | RunContent::Lost(payload) => {
+            Run { blocks, checksums: payload.checksums.to_vec(), data: Some(payload.data) }
+        }
     })
 }
 

@@ -183,7 +183,7 @@ pub(crate) fn delta_to_changes(
     for BlockRun { layer, first_block, blocks, content } in delta.runs {
         let blocks = BlockRange::new(first_block, blocks)?;
         match content {
-            RunContent::Data(Payload { data, checksums }) => {
+            RunContent::Data(Payload { data, checksums }) | RunContent::Lost(Payload { data, checksums }) => {
                 let run = Run { blocks, data: Some(data), checksums: checksums.to_vec() };
                 changes.push(LayerRun { layer, run, is_zero_marker: true });
             }

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use pflex_checksum::Checksum;
 use pflex_erasure::BlockBitmap;
 use pflex_proto::{
     ids::{ChunkId, LayerId, Version},
@@ -13,13 +14,13 @@ use pflex_proto::{
 
 use super::{
     comparisons::{Comparison, Purpose},
-    deltas::stripes_in_use,
+    deltas::{find_stored_block, stripes_in_use},
 };
 use crate::{
     checksummed_payload::{Payload, is_zero_block},
     replication::{
-        BlockRun, BlockState, ChunkDelta, Digests, Extent, LayerBlock, LayerSelection, RunContent, VerifiedChunk,
-        erasure::CodedBlocks,
+        BlockRun, BlockState, ChunkDelta, Digests, Extent, LayerBlock, LayerSelection, LiveLayer, RunContent,
+        VerifiedChunk, erasure::CodedBlocks,
     },
     store::{BlockRange, CodedRun, Read, ReadData, RowError, views::Reads},
     worker::context::page_limits::PAGE_LAYERS,
@@ -47,6 +48,8 @@ struct Layer<R> {
     stripes: Vec<CodedRun>,
     /// Cover `local`, in ascending order.
     reads: Vec<(BlockRange, R)>,
+    /// The stored checksum of each block of `local`, if the page is read block by block.
+    checksums: BTreeMap<u16, Checksum>,
 }
 
 impl Page<Read> {
@@ -71,6 +74,12 @@ impl Page<Read> {
             } else {
                 span(layer.local).into_iter().collect()
             };
+            if by_block {
+                let live_layer = LiveLayer { layer: *id, tree: theirs.tree.clone() };
+                let stored =
+                    |block| Some((block, find_stored_block(store, &live_layer, chunk, Extent::block(block))?.1));
+                layer.checksums = layer.local.iter().map(u16::from).filter_map(stored).collect();
+            }
             let mut read = |range| match &view {
                 None => store.read(chunk, range),
                 Some(view) => store.read_located(Some(view), chunk, range).into_parts().0,
@@ -84,12 +93,12 @@ impl Page<Read> {
     /// Waits for the disk.
     pub(super) async fn finish(self) -> Page {
         let mut layers = BTreeMap::new();
-        for (id, Layer { local, zeroed, marked, stripes, reads: started }) in self.layers {
+        for (id, Layer { local, zeroed, marked, stripes, reads: started, checksums }) in self.layers {
             let mut reads = Vec::with_capacity(started.len());
             for (range, read) in started {
                 reads.push((range, read.await.ok()));
             }
-            layers.insert(id, Layer { local, zeroed, marked, stripes, reads });
+            layers.insert(id, Layer { local, zeroed, marked, stripes, reads, checksums });
         }
         Page { version: self.version, selection: self.selection, is_plain: self.is_plain, layers }
     }
@@ -126,7 +135,7 @@ impl Page {
         VerifiedChunk { version: self.version, digests, bad }
     }
 
-    /// Returns the blocks that the other replica is not known to have; `None` if one of the page is unreadable.
+    /// Returns the blocks that the other replica is not known to have. Unreadable ones are given as lost.
     pub(super) async fn delta(&self, theirs: Digests) -> Option<ChunkDelta<Payload>> {
         let mut differing: BTreeMap<LayerId, BlockBitmap> = BTreeMap::new();
         let their_layers = theirs.blocks.keys().map(|at| at.layer).filter(|layer| self.selection.contains(*layer));
@@ -166,7 +175,7 @@ impl Page {
         (!(self.is_plain && is_zero_block(bytes))).then_some(BlockState::Data(bytes))
     }
 
-    /// Groups some `blocks` of a layer into ascending runs; `None` if one is unreadable.
+    /// Groups some `blocks` of a layer into ascending runs; `None` if an unreadable one has no checksum.
     fn runs(&self, layer: LayerId, blocks: BlockBitmap) -> Option<Vec<BlockRun<Payload>>> {
         let own = self.layers.get(&layer);
         let stripes = own.into_iter().flat_map(|own| &own.stripes);
@@ -189,7 +198,10 @@ impl Page {
                     let (range, read) = read_of(first_block)?;
                     RunContent::Data(slice(read.as_ref()?, usize::from(first_block - range.first()), run.len()))
                 }
-                Some(BlockState::Unknown) => return None,
+                Some(BlockState::Unknown) => {
+                    let checksums = run.iter().map(|(block, _)| own?.checksums.get(block).copied());
+                    RunContent::Lost(Payload::placeholders(&checksums.collect::<Option<Vec<_>>>()?))
+                }
                 Some(BlockState::Coded(_)) => continue,
                 Some(BlockState::Zeros) => RunContent::Zeros,
                 None if self.is_plain => RunContent::Zeros,
@@ -205,7 +217,14 @@ impl Page {
 impl<R> Layer<R> {
     const fn empty() -> Self {
         let none = BlockBitmap::EMPTY;
-        Self { local: none, zeroed: none, marked: none, stripes: Vec::new(), reads: Vec::new() }
+        Self {
+            local: none,
+            zeroed: none,
+            marked: none,
+            stripes: Vec::new(),
+            reads: Vec::new(),
+            checksums: BTreeMap::new(),
+        }
     }
 
     fn read_of(&self, block: u16) -> Option<&(BlockRange, R)> {

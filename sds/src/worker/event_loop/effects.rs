@@ -37,7 +37,16 @@ impl Worker {
                 self.store_writer().fix_chunk(pg, ticket, chunk, delta, operations);
             }
             Effect::MarkUnsynced { ticket, chunk } => self.store_writer().mark_unsynced(pg, ticket, chunk),
-            Effect::WriteBlocks { ticket, chunk, delta } => self.store_writer().write_blocks(pg, ticket, chunk, delta),
+            Effect::WriteBlocks { ticket, chunk, delta } => {
+                if let blocks @ 1.. = delta.lost_blocks() {
+                    self.scrub.mark_suspect(pg, chunk);
+                    tracing::error!(
+                        %pg, device = %self.env.own.device, %chunk, blocks,
+                        "the resync stores blocks as lost, because no in-sync replica can read them"
+                    );
+                }
+                self.store_writer().write_blocks(pg, ticket, chunk, delta);
+            }
             Effect::SetVersion { ticket, chunk, version } => {
                 self.store_writer().submit(pg, ticket, |store| store.set_version(pg, chunk, version));
             }

@@ -13,10 +13,11 @@ pub(super) mod damage_report;
 mod differences;
 pub(super) mod lost_stripes;
 pub(super) mod seal_gate;
+mod unreadable;
 mod verification;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeSet, VecDeque},
     sync::atomic::Ordering,
     time::Duration,
 };
@@ -27,7 +28,10 @@ use pflex_proto::{
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
 };
 
-use self::{comparisons::Comparisons, cursor::ScrubCursor, differences::ChunkState, lost_stripes::LostStripes};
+use self::{
+    comparisons::Comparisons, cursor::ScrubCursor, differences::ChunkState, lost_stripes::LostStripes,
+    unreadable::UnreadableChunks,
+};
 use super::{
     context::{commands::ScrubOrder, env::Env},
     pg::{
@@ -59,12 +63,8 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const BUSY_PASS: Duration = Duration::from_secs(6 * 24 * 3600);
 /// Maximum chunks started per tick (1.25 GiB/s). Chunks without data complete at once, and would hold the event loop.
 const MAX_CHUNKS_PER_TICK: u32 = 64;
-/// How often chunks with a block that no replica could read are scrubbed again.
-const UNREADABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// Bytes per second for rereading chunks known to be unreadable, while no scrub pass is running.
 const RECHECK_BYTES_PER_SECOND: u64 = 8 << 20;
-/// Maximum number of chunks tracked as unreadable; tracking more would not change the alarm.
-const MAX_UNREADABLE: usize = 4096;
 /// Maximum number of trees for which an unreadable chunk is reported in a replicated pool.
 const MAX_UNREADABLE_EXAMPLES: usize = 8;
 
@@ -114,13 +114,11 @@ pub(super) struct ScrubScheduler {
     checked: u64,
     bad_blocks: u64,
     mismatches: u64,
-    unreadable: BTreeMap<ChunkId, PgId>,
+    unreadable: UnreadableChunks,
     pub(super) lost: LostStripes,
     pub(super) comparisons: Comparisons,
     /// Which source of checks was asked last.
     turn: u8,
-    last_recheck_at: Time,
-    last_rechecked: Option<ChunkId>,
 }
 
 /// Spaces the starts of chunks. Ticks are too coarse for that, so the scrub may catch up by one tick.
@@ -150,18 +148,21 @@ impl Pace {
 impl ScrubScheduler {
     /// Records that a block of this chunk is unreadable on every replica.
     pub(super) fn mark_unreadable(&mut self, pg: PgId, chunk: ChunkId) {
-        if self.unreadable.len() < MAX_UNREADABLE {
-            self.unreadable.insert(chunk, pg);
-        }
+        self.unreadable.report(pg, chunk);
+    }
+
+    /// Records that a resync has stored a block of this chunk as lost.
+    pub(super) fn mark_suspect(&mut self, pg: PgId, chunk: ChunkId) {
+        self.unreadable.suspect(pg, chunk);
     }
 
     pub(super) fn is_unreadable(&self, chunk: ChunkId) -> bool {
-        self.unreadable.contains_key(&chunk)
+        self.unreadable.is_reported(chunk)
     }
 
     /// Forgets that a chunk was unreadable on every replica, for example after a repair.
     pub(super) fn mark_readable(&mut self, chunk: ChunkId) {
-        self.unreadable.remove(&chunk);
+        self.unreadable.remove(chunk);
     }
 
     /// Returns the rate limit of the verification or the pass that may be reading shards.
@@ -183,22 +184,6 @@ impl ScrubScheduler {
         env.counters.scrub_mismatches.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Periodically queues one unreadable chunk for a recheck: it may have been rewritten, or another replica may be
-    /// back.
-    fn queue_recheck(&mut self, now: Time) {
-        if now.since(self.last_recheck_at) < UNREADABLE_RECHECK_INTERVAL {
-            return;
-        }
-        self.last_recheck_at = now;
-        let after = self.last_rechecked.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
-        let next = self.unreadable.range((after, std::ops::Bound::Unbounded)).next();
-        let next = next.or_else(|| self.unreadable.first_key_value()).map(|(chunk, pg)| (*chunk, *pg));
-        if let Some((chunk, pg)) = next.filter(|_| self.retries.is_empty()) {
-            self.last_rechecked = Some(chunk);
-            self.retries.push_back((ChunkCheck::new(pg, chunk, Purpose::Pass), now));
-        }
-    }
-
     /// Applies the MDM's scrub order. A new pass number resets the progress; the rate may change within a pass.
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
@@ -217,7 +202,7 @@ impl ScrubScheduler {
         self.lost.on_pg_split(into);
         self.deferred.clear();
         self.has_audit = false;
-        self.unreadable.iter_mut().for_each(|(chunk, pg)| *pg = into.pg_of(*pg, *chunk));
+        self.unreadable.on_pg_split(into);
         self.retries.iter_mut().for_each(|(check, _)| check.pg = into.pg_of(check.pg, check.chunk));
         if let Some(cursor) = &mut self.current {
             cursor.on_pg_split(into);
@@ -254,7 +239,11 @@ impl ScrubScheduler {
             self.comparisons.on_checked(env, check, Some(ScrubOutcome::Interrupted));
         }
         self.comparisons.tick(pgs);
-        self.queue_recheck(now);
+        if self.retries.is_empty()
+            && let Some((chunk, pg)) = self.unreadable.next_recheck(env)
+        {
+            self.retries.push_back((ChunkCheck::new(pg, chunk, Purpose::Pass), now));
+        }
         self.finish_deferred(pgs);
         self.pace.started_in_tick = 0;
         self.start_next(env, store, pgs, split);
@@ -414,8 +403,9 @@ impl ScrubScheduler {
 
     fn record_findings(&mut self, env: &Env, check: &ChunkCheck, found: &ScrubFindings) {
         let ChunkCheck { pg, chunk, .. } = *check;
+        self.unreadable.on_checked(chunk);
         if found.bad_on_primary == 0 {
-            self.unreadable.remove(&chunk);
+            self.unreadable.remove(chunk);
         }
         let bad = (found.bad_on_primary + found.bad_on_secondaries) as u64;
         if bad > 0 {
@@ -439,11 +429,9 @@ impl ScrubScheduler {
 
     /// Publishes the scrub counters. Also called for each new map, before its revision is confirmed.
     pub(super) fn publish(&mut self, env: &Env, store: &Store) {
-        // The new primary reports the unreadable chunks of a PG that has moved. A new epoch with the same primary
-        // changes nothing, nor does the core's lack of a role during a PG split.
+        self.unreadable.on_map(env);
         let Env { map, own, .. } = env;
         let is_primary = |config: &std::sync::Arc<pflex_proto::pg_config::PgConfig>| config.primary == Some(own.device);
-        self.unreadable.retain(|chunk, pg| map.pgs.get(pg).is_none_or(is_primary) && !map.is_tree_deleted(chunk.vtree));
         self.lost.retain(|pg, chunk| map.pgs.get(&pg).is_none_or(is_primary) && store.chunk(chunk).is_some());
         let pass = self.order.map_or(0, |order| order.pass);
         // Until the store has been split as the map says, look up the parent PG.
@@ -458,7 +446,7 @@ impl ScrubScheduler {
         let counters = &env.counters;
         *counters.comparisons() = unrecorded.iter().cloned().collect();
         let mut tree = None;
-        let unreadable: BTreeSet<ChunkId> = self.unreadable.keys().copied().chain(self.lost.chunks()).collect();
+        let unreadable: BTreeSet<ChunkId> = self.unreadable.reported().chain(self.lost.chunks()).collect();
         let examples = unreadable.iter().filter(|chunk| tree.replace(chunk.vtree) != Some(chunk.vtree));
         let policy = map.devices.get(&own.device).and_then(|device| policy_of(map, device.pool?));
         let most = if policy.is_some() { MAX_DAMAGED_TREES } else { MAX_UNREADABLE_EXAMPLES };

@@ -23,6 +23,7 @@ use crate::{
     device::{DeviceError, Done, Op, SMALL_READ_BYTES},
     erasure::stripes::CodedBlocks,
     error::ReadError,
+    lost_block,
     pending_read::{Read, ReadSender},
     types::{BlockRange, ReadData},
 };
@@ -88,6 +89,9 @@ impl Store {
 
     /// Runs a read, given the slot of each of its blocks that is on disk.
     fn read_slots(&mut self, job: ReadJob, slots: &[Option<BlockSlot>]) -> Read {
+        if let Err(error) = lost_block::check(job.stack, job.range, &job.sources) {
+            return Read::ready(Err(error));
+        }
         let (stack, pieces) = (job.stack, pieces(slots));
         let offset = |piece: &Piece| self.offset_of(piece.slot);
         let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();

@@ -458,6 +458,7 @@ pub(crate) fn verify_data(message: &mut Message<Payload>, kind: ChecksumKind) ->
         Body::Fix { delta, .. } | Body::SyncChunk { delta, .. } => {
             delta.runs.iter_mut().all(|run| match &mut run.content {
                 RunContent::Data(payload) => payload.verify_as(kind),
+                RunContent::Lost(payload) => payload.is_placeholders(),
                 RunContent::Zeros | RunContent::Absent | RunContent::Coded(_) => true,
             })
         }

@@ -21,6 +21,7 @@ const ZEROS: u8 = 0;
 const DATA: u8 = 1;
 const ABSENT: u8 = 2;
 const CODED: u8 = 3;
+const LOST: u8 = 4;
 
 /// The snapshot layer trees last sent and received on a connection, cached so that each is sent only once.
 #[derive(Debug, Default)]
@@ -82,7 +83,9 @@ impl Encoder<'_> {
                 match &run.content {
                     // Coded blocks need a tree. No receiver accepts this, and so none takes them for zeros.
                     RunContent::Coded(_) => _ = encoder.put(&CODED),
-                    RunContent::Data(_) | RunContent::Zeros | RunContent::Absent => encoder.data(run.content.data()),
+                    RunContent::Zeros | RunContent::Absent => _ = encoder.put(&ZEROS),
+                    RunContent::Data(payload) => encoder.put(&DATA).payload(payload),
+                    RunContent::Lost(payload) => encoder.put(&LOST).payload(payload),
                 }
             });
         }
@@ -94,6 +97,7 @@ impl Encoder<'_> {
                 RunContent::Absent => _ = encoder.put(&ABSENT),
                 RunContent::Data(payload) => encoder.put(&DATA).payload(payload),
                 RunContent::Coded(coded) => encoder.put(&CODED).coded_blocks(coded),
+                RunContent::Lost(payload) => encoder.put(&LOST).payload(payload),
             }
         })
     }
@@ -146,7 +150,12 @@ impl Decoder<'_> {
         if tree.is_none() {
             let runs = self.list(BLOCKS_PER_CHUNK as usize, |decoder| {
                 let (first_block, blocks) = (decoder.get()?, decoder.get()?);
-                let content = decoder.data()?.map_or(RunContent::Zeros, RunContent::Data);
+                let content = match decoder.get::<u8>()? {
+                    ZEROS => RunContent::Zeros,
+                    DATA => RunContent::Data(decoder.piece()?),
+                    LOST => RunContent::Lost(decoder.piece()?),
+                    other => return Err(CodecError::BadTag { what: "content of a block run", value: other.into() }),
+                };
                 Ok(BlockRun { layer: Default::default(), first_block, blocks, content })
             })?;
             return Ok(ChunkDelta { version, tree, runs, more: false });
@@ -158,6 +167,7 @@ impl Decoder<'_> {
                 ZEROS => RunContent::Zeros,
                 ABSENT => RunContent::Absent,
                 DATA => RunContent::Data(decoder.piece()?),
+                LOST => RunContent::Lost(decoder.piece()?),
                 CODED => RunContent::Coded(decoder.coded_blocks(coded_fields::extent_of_run(first_block, blocks))?),
                 other => return Err(CodecError::BadTag { what: "content of a block run", value: other.into() }),
             };

@@ -25,7 +25,7 @@ use crate::{
         Extent,
         testing::bugs::{Bug, PLANTED},
     },
-    store::{IfIncomplete, MemoryBudget, OpenError, StoreConfig, testing::PAGING},
+    store::{IfIncomplete, OpenError, StoreConfig},
     worker::testing::store_config,
 };
 
@@ -79,12 +79,7 @@ impl Sample {
         devices.iter().for_each(|n| pool.worker(*n).store.mark_registered(DeviceId(*n)).unwrap());
         pool.write(WHOLE, Extent::CHUNK).await.unwrap();
         pool.write(SMALL, blocks(0, 2)).await.unwrap();
-        for budget in [MemoryBudget { unsaved_bytes: 0, ..PAGING }, PAGING] {
-            for _ in 0..10 {
-                pool.running.values_mut().for_each(|node| node.worker.store.set_memory_budget(budget));
-                pool.tick().await;
-            }
-        }
+        pool.checkpoint().await;
         let mut regions = BTreeMap::new();
         if let Some(stripe) = pool.worker(1).store.named_stripes(chunk(WHOLE)).unwrap().first() {
             for n in devices {

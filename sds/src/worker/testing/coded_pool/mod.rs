@@ -5,6 +5,7 @@ mod bad_sectors;
 mod client;
 mod cluster_map;
 mod damage_sweep;
+mod lost_blocks;
 mod lost_writes;
 mod small_pages;
 mod space;
@@ -33,7 +34,7 @@ use super::{CLUSTER, config_for};
 use crate::{
     device::MemoryDevice,
     replication::{Event, Time, limits::TICK},
-    store::{Geometry, MemoryMeta, MetaError, OpenError, Store, StoreConfig},
+    store::{Geometry, MemoryBudget, MemoryMeta, MetaError, OpenError, Store, StoreConfig, testing::PAGING},
     worker::{
         Report,
         disk::reader::ReadCompletion,
@@ -155,6 +156,15 @@ impl Pool {
             }
         }
         panic!("not reached: {what}; {:?}; {:?}", self.reports(), self.mdm.pgs);
+    }
+
+    async fn checkpoint(&mut self) {
+        for budget in [MemoryBudget { unsaved_bytes: 0, ..PAGING }, PAGING] {
+            for _ in 0..10 {
+                self.running.values_mut().for_each(|node| node.worker.store.set_memory_budget(budget));
+                self.tick().await;
+            }
+        }
     }
 
     async fn tick(&mut self) {

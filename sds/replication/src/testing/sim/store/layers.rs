@@ -133,6 +133,7 @@ impl Image {
                         }
                     }
                     RunContent::Zeros => panic!("the model stores zeros as values"),
+                    RunContent::Lost(_) => panic!("the model keeps a readable replica of each block"),
                     RunContent::Absent => {
                         let same = |of: &&LayerId| *of == layer || tree.resolve(**of) == LayerResolution::Live(*layer);
                         present.iter().filter(same).for_each(|of| put(*of, block, None));
