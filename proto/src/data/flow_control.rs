@@ -13,10 +13,10 @@ pub struct Pause {
 }
 wire_fields!(Pause { milliseconds });
 
-/// Sent periodically on a replication link, in order with its messages, to tell a busy replica from a failed one.
+/// Sent on a replication link that has work, in order with its messages, to tell a busy replica from a failed one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
-    /// The sender's clock. Opaque to the receiver, which echoes it.
+    /// The sender's clock. Opaque to the receiver, which echoes it. From version 8 on, 0 asks for no report in return.
     pub sent_at: u64,
     /// The newest `sent_at` of the receiver before which the sender has handled all messages and made them durable.
     pub finished: u64,

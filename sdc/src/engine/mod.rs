@@ -71,6 +71,8 @@ pub struct IoTimeouts {
     /// How long requests wait for a connection to a device, including the `Hello` handshake. The attempt to connect
     /// goes on until `request_timeout`.
     pub connect_timeout: Duration,
+    /// A connection without a request for this long is closed: each costs its device packets and read leases.
+    pub idle_timeout: Duration,
 }
 
 impl Default for IoTimeouts {
@@ -80,6 +82,7 @@ impl Default for IoTimeouts {
             full_wait: Duration::from_secs(60),
             request_timeout: Duration::from_secs(5),
             connect_timeout: Duration::from_secs(1),
+            idle_timeout: Duration::from_secs(60),
         }
     }
 }

@@ -32,3 +32,16 @@ async fn a_server_that_stalls_during_a_probe_is_not_taken_for_a_small_mtu() {
     let client = client(&cluster, IoTimeouts { connect_timeout: Duration::from_millis(500), ..timeouts() });
     assert_eq!(client.engine.probe(DeviceId(1)).await.unwrap_err(), "no connection within 500 ms");
 }
+
+#[tokio::test]
+async fn an_idle_connection_is_closed_and_the_next_request_opens_another() {
+    let cluster = FakeCluster::start(1, 1).await;
+    let client = client(&cluster, IoTimeouts { idle_timeout: Duration::from_millis(1), ..timeouts() });
+    client.write(0, pattern(4096, 1)).await.unwrap();
+    let deadline = std::time::Instant::now() + timeouts().io_deadline;
+    while cluster.shared().connections < 2 {
+        assert!(std::time::Instant::now() < deadline, "the first connection stays open");
+        tokio::time::sleep(Duration::from_millis(600)).await;
+        assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 1));
+    }
+}

@@ -102,6 +102,7 @@ fn timeouts() -> IoTimeouts {
         full_wait: Duration::from_secs(60),
         request_timeout: Duration::from_secs(10),
         connect_timeout: Duration::from_secs(2),
+        ..IoTimeouts::default()
     }
 }
 

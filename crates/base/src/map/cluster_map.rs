@@ -1,6 +1,6 @@
 //! The cluster map and how updates are applied to it.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use pflex_proto::{
     ids::{
@@ -38,6 +38,8 @@ pub struct ClusterMap {
     pub devices: Table<DeviceId, DeviceInfo>,
     /// The configuration of each of the cluster's placement groups.
     pub pgs: Table<PgId, Arc<PgConfig>>,
+    /// For each device, the sorted PGs that name it. [`Self::insert_pg`] keeps this index.
+    pub pgs_by_device: Table<DeviceId, Arc<Vec<PgId>>>,
     /// The cluster's client hosts, by id.
     pub sdcs: Table<SdcId, SdcInfo>,
     /// The cluster's volumes, by id.
@@ -117,7 +119,7 @@ impl ClusterMap {
             // A PG's epoch only grows (invariant I3), so an older configuration can only be the sender's mistake and is
             // ignored.
             if self.pgs.get(&config.pg).is_none_or(|known| known.epoch <= config.epoch) {
-                self.pgs.insert(config.pg, Arc::new(config));
+                self.insert_pg(config);
             }
         }
         for removed in &update.removed {
@@ -128,6 +130,39 @@ impl ClusterMap {
         self.content_checks |= update.content_checks_began;
         self.revision = revision;
         Ok(())
+    }
+
+    /// Adds or replaces a PG's configuration.
+    pub fn insert_pg(&mut self, config: PgConfig) {
+        self.index_pg(config.pg, &devices_of(&config));
+        self.pgs.insert(config.pg, Arc::new(config));
+    }
+
+    /// Lists `pg` for exactly these devices, before its configuration changes.
+    fn index_pg(&mut self, pg: PgId, devices: &BTreeSet<DeviceId>) {
+        let before = self.pgs.get(&pg).map(|config| devices_of(config)).unwrap_or_default();
+        for device in before.symmetric_difference(devices) {
+            let mut pgs = self.pgs_by_device.get(device).cloned().unwrap_or_default();
+            // Without the table's reference, a list that no other map shares is changed in place.
+            self.pgs_by_device.remove(device);
+            match pgs.binary_search(&pg) {
+                Ok(at) => _ = Arc::make_mut(&mut pgs).remove(at),
+                Err(at) => Arc::make_mut(&mut pgs).insert(at, pg),
+            }
+            if !pgs.is_empty() {
+                self.pgs_by_device.insert(*device, pgs);
+            }
+        }
+    }
+
+    /// Returns the PGs that name `device` in any role. The cost does not depend on the other PGs.
+    pub fn pgs_on(&self, device: DeviceId) -> impl Iterator<Item = &Arc<PgConfig>> {
+        self.pgs_by_device.get(&device).into_iter().flat_map(|pgs| pgs.iter()).filter_map(|pg| self.pgs.get(pg))
+    }
+
+    /// Returns the PGs whose primary is `device`.
+    pub fn pgs_led_by(&self, device: DeviceId) -> impl Iterator<Item = PgId> {
+        self.pgs_on(device).filter(move |config| config.primary == Some(device)).map(|config| config.pg)
     }
 
     /// Removes volumes recovered after a restore from `unaccounted`, so that their later removal counts as a deletion.
@@ -146,6 +181,7 @@ impl ClusterMap {
                 let pool = PoolId(small);
                 if let Some(gone) = self.pools.get(&pool) {
                     for index in (0..gone.pg_count).map(PgIndex) {
+                        self.index_pg(PgId { pool, index }, &BTreeSet::new());
                         self.pgs.remove(&PgId { pool, index });
                     }
                 }
@@ -183,6 +219,12 @@ impl ClusterMap {
         let device = self.devices.get(&device).filter(|device| device.alive);
         device.and_then(|device| self.sds.get(&device.sds)).is_some_and(|sds| sds.alive)
     }
+}
+
+fn devices_of(config: &PgConfig) -> BTreeSet<DeviceId> {
+    let in_sync = config.in_sync.iter().map(|member| member.device);
+    let complete = config.coding.iter().flat_map(|coding| &coding.complete);
+    config.replicas.iter().chain(complete).copied().chain(in_sync).chain(config.primary).collect()
 }
 
 fn insert_all<K: TableKey, M, P, V: Clone>(
@@ -330,6 +372,33 @@ mod tests {
         map.apply(pb::MapUpdate { revision: 12, recovery_ended: true, ..Default::default() }).unwrap();
         map.apply(pb::MapUpdate { revision: 13, ..Default::default() }).unwrap();
         assert!(!map.recovering);
+    }
+
+    #[test]
+    fn the_pgs_of_a_device_follow_each_change_and_leave_earlier_maps_alone() {
+        let pg = |index, epoch, replicas: &[u32]| pb::Pg {
+            id: Some(pb::PgId { pool_id: 1, index }),
+            epoch,
+            replica_device_ids: replicas.to_vec(),
+            ..Default::default()
+        };
+        let indexes = |map: &ClusterMap| {
+            [7, 8, 9].map(|device| Vec::from_iter(map.pgs_on(DeviceId(device)).map(|config| config.pg.index.0)))
+        };
+        let mut map = map();
+        map.apply(pb::MapUpdate {
+            revision: 11,
+            pgs: vec![pg(3, 9, &[7, 8]), pg(2, 9, &[8, 7])],
+            ..Default::default()
+        })
+        .unwrap();
+        let earlier = map.clone();
+        map.apply(pb::MapUpdate { revision: 12, pgs: vec![pg(2, 10, &[8, 9])], ..Default::default() }).unwrap();
+        assert_eq!(indexes(&map), [vec![3], vec![2, 3], vec![2]]);
+        assert_eq!(indexes(&earlier), [vec![2, 3], vec![2, 3], vec![]]);
+        let removed = vec![pb::Removed { kind: pb::ObjectKind::Pool.into(), id: 1 }];
+        map.apply(pb::MapUpdate { revision: 13, removed, ..Default::default() }).unwrap();
+        assert!(map.pgs_by_device.is_empty());
     }
 
     #[test]

@@ -162,8 +162,9 @@ pub fn server_name(address: &Endpoint) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
 }
 
-/// TCP keepalive idle time and probe interval of data-plane connections.
-const DATA_KEEPALIVE: Duration = Duration::from_secs(2);
+/// The idle time before a data-plane connection sends a TCP keepalive. It leaves time for one more before the timeout.
+const DATA_KEEPALIVE: Duration = Duration::from_secs(4);
+const DATA_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// `TCP_USER_TIMEOUT`: detects a dead host. A frozen process does not trigger it, because its kernel still acknowledges
 /// data.
 const DATA_USER_TIMEOUT: Duration = Duration::from_secs(6);
@@ -175,7 +176,8 @@ const DATA_USER_TIMEOUT: Duration = Duration::from_secs(6);
 pub fn set_data_socket_options(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     socket.set_tcp_nodelay(true)?;
-    let keepalive = TcpKeepalive::new().with_time(DATA_KEEPALIVE).with_interval(DATA_KEEPALIVE).with_retries(3);
+    let keepalive =
+        TcpKeepalive::new().with_time(DATA_KEEPALIVE).with_interval(DATA_KEEPALIVE_INTERVAL).with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
     socket.set_tcp_user_timeout(Some(DATA_USER_TIMEOUT))
 }

@@ -1,5 +1,5 @@
-//! The task that owns the connection to one device: connects on demand, and moves bytes between the socket and the
-//! protocol state machine.
+//! The task that owns the connection to one device: connects on demand, moves bytes between the socket and the
+//! protocol state machine, and disconnects when idle.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -83,10 +83,11 @@ pub(super) async fn run(
                     LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
                 let now = Instant::now();
                 parked.into_iter().for_each(|submission| core.submit(submission, now));
-                let mut connection = Connection::new(stream, core, (&routes, &stalls, &spare));
+                let mut connection = Connection::new(stream, core, timeouts.idle_timeout, (&routes, &stalls, &spare));
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
                     CloseReason::Unused => return,
+                    CloseReason::Idle => debug!(device = %greeting.device, "closed an idle connection"),
                     CloseReason::Socket(error) => info!(device = %greeting.device, %error, "connection to device lost"),
                     CloseReason::Fault(fault) => {
                         info!(device = %greeting.device, error = %fault, "connection to device failed")
@@ -132,6 +133,7 @@ async fn park_while<T>(
 enum CloseReason {
     /// The connection to the device is no longer needed: all handles for sending requests on it were dropped.
     Unused,
+    Idle,
     Socket(io::Error),
     Fault(ConnectionFault),
 }
@@ -150,6 +152,9 @@ struct Connection<'a> {
     spare: &'a Mutex<SpareBuffers>,
     needed: usize,
     ticks: Interval,
+    /// When a request was last taken, or was unanswered.
+    used_at: Instant,
+    idle_timeout: Duration,
     stalls: &'a IoStalls,
     routes: &'a Routes,
     changes: WatchStream<u64>,
@@ -161,13 +166,27 @@ impl<'a> Connection<'a> {
     fn new(
         stream: DataStream,
         core: LinkState,
+        idle_timeout: Duration,
         (routes, stalls, spare): (&'a Routes, &'a IoStalls, &'a Mutex<SpareBuffers>),
     ) -> Self {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changes = WatchStream::from_changes(routes.subscribe());
         let rare = WakeFlag::default();
-        Self { stream, core, input: BytesMut::new(), spare, needed: HEADER_SIZE, ticks, stalls, routes, changes, rare }
+        Self {
+            stream,
+            core,
+            input: BytesMut::new(),
+            spare,
+            needed: HEADER_SIZE,
+            ticks,
+            used_at: Instant::now(),
+            idle_timeout,
+            stalls,
+            routes,
+            changes,
+            rare,
+        }
     }
 
     /// Reads, takes a batch of requests from the channel and writes all output together. Repeats while the socket or
@@ -199,13 +218,21 @@ impl<'a> Connection<'a> {
                         self.stalls.record(self.core.device(), since, now, volumes);
                     }
                     self.core.tick(now).map_err(CloseReason::Fault)?;
+                    if !self.core.is_idle() || self.core.has_queued() {
+                        self.used_at = now;
+                    } else if now.duration_since(self.used_at) >= self.idle_timeout {
+                        return Err(CloseReason::Idle);
+                    }
                 }
             }
             // After a short read, the second one makes no system call and only registers the waker.
             let mut has_more = self.receive(context, now)? && self.receive(context, now)?;
             for taken in 1..=BATCH {
                 match submissions.poll_recv(context) {
-                    Poll::Ready(Some(submission)) => self.core.submit(submission, now),
+                    Poll::Ready(Some(submission)) => {
+                        self.used_at = now;
+                        self.core.submit(submission, now);
+                    }
                     // All handles are dropped, but replies in flight are still delivered before the task ends.
                     Poll::Ready(None) if self.core.is_idle() => return Ok(Poll::Ready(CloseReason::Unused)),
                     Poll::Ready(None) | Poll::Pending => break,

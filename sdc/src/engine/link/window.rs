@@ -121,6 +121,10 @@ impl Window {
         self.remove(|submission| submission.outcome.is_closed());
     }
 
+    pub(super) fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
     fn fits(&self, request: &Request, now: Instant) -> bool {
         let Some((flow, bytes)) = cost(request) else { return true };
         let is_paused = request.is_background && self.paused_until.is_some_and(|until| now < until);

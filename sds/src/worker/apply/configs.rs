@@ -1,6 +1,9 @@
 //! Derives from a cluster map which PGs have a replica here, in which configuration, and who their peers are.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use pflex_common::net::Endpoint;
 use pflex_proto::{
@@ -34,10 +37,13 @@ pub(crate) struct ConfigStager<'a> {
 }
 
 impl ConfigStager<'_> {
-    /// Prepares the configurations of all PGs in the cluster map to be persisted and then applied.
+    /// Prepares the configurations of the PGs that have or had a replica here to be persisted and then applied.
     pub(crate) fn stage_all(&mut self) {
-        for (pg, config) in self.env.map.pgs.iter() {
-            self.stage(*pg, config);
+        let Env { map, own, .. } = self.env;
+        let local: BTreeSet<PgId> =
+            map.pgs_on(own.device).map(|config| config.pg).chain(self.pgs.ids().copied()).collect();
+        for config in local.iter().filter_map(|pg| map.pgs.get(pg)) {
+            self.stage(config.pg, config);
         }
     }
 
@@ -134,7 +140,7 @@ pub(crate) fn peer_addresses(env: &Env) -> HashMap<DeviceId, (SdsId, Endpoint)> 
     let mine = |config: &PgConfig| config.replicas.contains(&own) || config.member(own).is_some();
     let map = &env.map;
     let mut peers: HashMap<DeviceId, _> = HashMap::new();
-    for config in map.pgs.values().filter(|config| mine(config)) {
+    for config in map.pgs_on(own).filter(|config| mine(config)) {
         for device in config.replicas.iter().chain(config.in_sync.iter().map(|member| &member.device)) {
             let address =
                 map.devices.get(device).and_then(|device| Some((device.sds, map.sds.get(&device.sds)?.data.clone()?)));

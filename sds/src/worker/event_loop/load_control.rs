@@ -65,7 +65,7 @@ impl Worker {
         // A recovery and a forced promotion stop PGs on purpose, and have findings of their own.
         let pool = env.pool().filter(|_| !env.map.recovering);
         let should_serve = |pg: PgId| pool.is_some_and(|pool| pool.frozen.iter().all(|(index, _)| *index != pg.index));
-        let own = env.map.pgs.iter().filter(|(_, config)| config.primary == Some(env.own.device)).map(|(pg, _)| *pg);
+        let own = env.map.pgs_led_by(env.own.device);
         let closed = own.filter(|pg| !serves(*pg) && should_serve(*pg));
         let waiting = requests.pending().matching(|request| clock.since(request.admitted_at) >= SCAN_INTERVAL);
         let stalled = requests.stalled.scan(env.time(), closed.chain(waiting.into_iter().map(|(_, pg)| pg)));

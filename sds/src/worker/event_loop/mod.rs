@@ -47,8 +47,9 @@ use super::{
     pacing::{pacer::Pacer, resync_throttle::ResyncThrottle, scan_budget::ScanBudget},
     peers::{
         dead_peer_detection::{self, DeadPeerDetector},
+        dialer::LinkUp,
         lease_renewal::LeaseRenewal,
-        links::{LinkContext, LinkUp, Links},
+        links::{LinkContext, Links},
         progress::ProgressReports,
         space_report::LinkReport,
     },
@@ -334,7 +335,7 @@ impl Worker {
         self.pgs.broadcast(|| Event::Tick { jitter: rand::random() });
         let (_, requests, mut cx) = self.client_io();
         requests.cancel_expired(&mut cx);
-        self.renewal.tick(now);
+        self.renewal.tick(now, self.connections.has_clients() || self.moves.is_source());
         if now.since(self.last_token_report) >= TOKEN_REPORT_INTERVAL {
             self.last_token_report = now;
             self.requests.token_usage().report(&self.env);

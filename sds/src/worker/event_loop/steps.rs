@@ -92,7 +92,7 @@ impl Worker {
         }
         self.dead_peers.end_leases_of_dead_peers(&self.env, &mut self.pgs);
         self.persist_configurations(Some(Arc::clone(&self.env.map)));
-        self.links.dial(&peers);
+        self.links.dial(&peers, &self.env.map);
     }
 
     /// Persists the PG configurations from a cluster map or from the MDM's reply to a proposal, then applies them.

@@ -209,7 +209,7 @@ impl HeadLayers {
 
     /// Returns the PGs whose primary is `device` in the applied cluster map.
     pub(crate) fn primary_pgs(&self, device: DeviceId) -> impl Iterator<Item = PgId> {
-        self.map.pgs.values().filter(move |config| config.primary == Some(device)).map(|config| config.pg)
+        self.map.pgs_led_by(device)
     }
 
     /// Returns the view of a layered volume: the layers that it reads through.

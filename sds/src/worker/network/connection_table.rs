@@ -75,6 +75,8 @@ pub(crate) struct Connection {
     /// The snapshot layer trees last sent and received on this connection, cached so that each is sent only once.
     trees: LastTrees,
     old_peer: OldPeer,
+    /// A replication message was sent since [`Self::take_sent`].
+    has_sent: bool,
     /// Dropped with the connection; tells the dialing task, if there is one, to dial again.
     _redial_guard: Option<DropGuard>,
 }
@@ -85,8 +87,14 @@ impl Connection {
         self.is_readable
     }
 
+    /// Returns whether a replication message was sent since the last call.
+    pub(crate) const fn take_sent(&mut self) -> bool {
+        mem::replace(&mut self.has_sent, false)
+    }
+
     /// Encodes a replication message's body into `out`, and returns its payload.
     pub(crate) fn encode(&mut self, store: &Store, message: &Message<Payload>, out: &mut Vec<u8>) -> Bytes {
+        self.has_sent = true;
         if self.version < DIGESTS_SINCE {
             return self.old_peer.encode(store, message, &mut self.trees, out);
         }
@@ -143,6 +151,7 @@ impl Connections {
             version,
             trees: LastTrees::default(),
             old_peer: OldPeer::default(),
+            has_sent: false,
             _redial_guard: redial_guard,
         };
         self.open.insert(id, connection);
@@ -223,6 +232,10 @@ impl Connections {
 
     pub(crate) fn get(&self, id: ConnectionId) -> Option<&Connection> {
         self.open.get(&id)
+    }
+
+    pub(crate) fn has_clients(&self) -> bool {
+        self.open.values().any(|connection| matches!(connection.remote, RemoteEnd::Sdc { .. }))
     }
 
     /// Closes a connection, if it is open, and returns who was at its other end.

@@ -10,6 +10,7 @@ use std::{collections::HashMap, io, time::Duration};
 
 use pflex_common::{
     frame_io::FramesError,
+    map::{DeviceInfo, Table},
     net::{Endpoint, connect_data},
     networks::Networks,
 };
@@ -43,12 +44,17 @@ pub(crate) struct DeadPeerDetector {
     probes: HashMap<DeviceId, (Member, DropGuard)>,
     /// Peers whose address refused a new connection, which is evidence that their process has ended.
     refused: HashMap<DeviceId, Member>,
+    /// The map's devices when their earlier incarnations were last marked as dead.
+    marked: Table<DeviceId, DeviceInfo>,
 }
 
 impl DeadPeerDetector {
     pub(crate) fn new(networks: Networks) -> (Self, mpsc::Receiver<Member>) {
         let (refusals, receiver) = mpsc::channel(MAX_REFUSED);
-        (Self { networks, refusals, probes: HashMap::new(), refused: HashMap::new() }, receiver)
+        (
+            Self { networks, refusals, probes: HashMap::new(), refused: HashMap::new(), marked: Table::default() },
+            receiver,
+        )
     }
 
     /// Stops suspecting that a peer device is dead, because it has connected again.
@@ -121,11 +127,13 @@ impl DeadPeerDetector {
     }
 
     /// Combines the map with this device's own probes to end the leases of dead peers.
-    pub(crate) fn end_leases_of_dead_peers(&self, env: &Env, pgs: &mut PgTable) {
+    pub(crate) fn end_leases_of_dead_peers(&mut self, env: &Env, pgs: &mut PgTable) {
         self.publish(env);
         let mut changed = false;
         let map = &env.map;
-        for (id, device) in map.devices.iter() {
+        let news = map.devices.changed_since(&std::mem::replace(&mut self.marked, map.devices.clone()));
+        for id in news.iter().chain(self.refused.keys()) {
+            let Some(device) = map.devices.get(id) else { continue };
             // Earlier incarnations have ended: the device's lock lets only one process at a time open it.
             changed |= pgs.leases_mut().mark_dead(*id, Incarnation(device.incarnation.0.saturating_sub(1)));
             let proven = map.sds.get(&device.sds).is_some_and(|sds| sds.proven_dead);

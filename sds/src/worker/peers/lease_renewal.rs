@@ -1,4 +1,7 @@
 //! The lease protocol between replicas: requests leases periodically and soon after a change, and answers requests.
+//!
+//! Only reads need leases, so a device without a client renews none. A new client needs two round trips before its first
+//! read, and the leases need one.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -26,6 +29,8 @@ pub(crate) struct LeaseRenewal {
     /// The peers to ask for read leases in the next round of requests; `None` if no round is due.
     scheduled: Option<Recipients>,
     last: MonotonicTime,
+    /// Nothing reads from this device, so its leases expire.
+    is_asleep: bool,
     /// The time of the last lease request to each peer that has not answered.
     unanswered: HashMap<Member, MonotonicTime>,
 }
@@ -46,9 +51,17 @@ impl LeaseRenewal {
         self.scheduled = Some(Recipients::All);
     }
 
+    /// Schedules a request for the leases that have expired while nothing read from this device.
+    pub(crate) fn wake(&mut self) {
+        if std::mem::take(&mut self.is_asleep) {
+            self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
+        }
+    }
+
     /// Schedules the periodic renewal of read leases when it is due.
-    pub(crate) fn tick(&mut self, now: MonotonicTime) {
-        if now.since(self.last) >= limits::LEASE_RENEWAL {
+    pub(crate) fn tick(&mut self, now: MonotonicTime, has_readers: bool) {
+        self.is_asleep = !has_readers;
+        if has_readers && now.since(self.last) >= limits::LEASE_RENEWAL {
             self.scheduled = self.scheduled.max(Some(Recipients::Responsive));
         }
     }
@@ -159,6 +172,18 @@ mod tests {
     use crate::worker::peers::lease_renewal::LeaseRenewal;
 
     #[test]
+    fn a_device_without_readers_requests_nothing_until_a_client_connects() {
+        let at = |ms| MonotonicTime::from_start(Duration::from_millis(ms));
+        let mut renewal = LeaseRenewal::default();
+        renewal.tick(at(10_000), false);
+        assert_eq!(renewal.begin_round(at(10_000)), None);
+        renewal.wake();
+        assert_eq!(renewal.begin_round(at(10_001)), Some(Recipients::Responsive));
+        renewal.wake();
+        assert_eq!(renewal.begin_round(at(10_100)), None, "further clients find the leases");
+    }
+
+    #[test]
     fn an_unresponsive_peer_gets_fewer_requests_unless_something_changed() {
         let member = |n| Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(1) };
         let (responsive, unresponsive) = (member(1), member(2));
@@ -166,7 +191,7 @@ mod tests {
         let mut requested = Vec::new();
         for ms in (1_000..4_000).step_by(50) {
             let now = MonotonicTime::from_start(Duration::from_millis(ms));
-            renewal.tick(now);
+            renewal.tick(now, true);
             if ms == 2_700 {
                 renewal.schedule();
             }

@@ -2,27 +2,28 @@
 //! device with the lower id and used in both directions. During a volume move, each device of the source pool also
 //! dials each device of the target pool.
 
-use std::{collections::HashMap, sync::atomic::Ordering, time::Duration};
+use std::{collections::HashMap, sync::atomic::Ordering};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use pflex_common::{
     fast_map::FastMap,
-    frame_io::{Frame, FrameQueue, FrameReader},
-    net::{
-        Endpoint, TlsContext,
-        data_connection::{DataStream, dial_data},
-    },
+    frame_io::Frame,
+    map::ClusterMap,
+    net::{Endpoint, TlsContext, data_connection::DataStream},
     telemetry::trace::Context,
 };
 use pflex_proto::{
-    data::{Hello, HelloReply, PROTOCOL_VERSION, Peer, Refusal},
     frame::FrameKind,
     ids::{ClusterId, DeviceId, Incarnation, Member, SdsId},
 };
-use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{dead_peer_detection::DeadPeerDetector, lease_renewal::LeaseRenewal};
+use super::{
+    dead_peer_detection::DeadPeerDetector,
+    dialer::{Dialer, LinkKind, LinkUp, Presence},
+    lease_renewal::LeaseRenewal,
+};
 use crate::{
     checksummed_payload::Payload,
     io_authorization::ConnectionId,
@@ -40,34 +41,19 @@ use crate::{
     },
 };
 
-/// Delay between attempts to connect to a peer device.
-const REDIAL_DELAY: Duration = Duration::from_millis(50);
-/// A peer that accepts the connection but does not answer the `Hello` within this time counts as unreachable.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the queue of newly established links that wait for the event loop.
 const MAX_LINK_EVENTS: usize = 64;
 
-/// An outgoing connection to a peer device whose handshake has completed.
+/// The devices being dialed.
+type Dialing = HashMap<DeviceId, Dialed>;
+
+/// The tasks that dial one device. They end when this is dropped.
 #[derive(Debug)]
-pub(crate) struct LinkUp {
-    member: Member,
-    version: u16,
-    kind: LinkKind,
-    stream: DataStream,
-    leftover: BytesMut,
-    redial_guard: tokio_util::sync::DropGuard,
+struct Dialed {
+    address: (SdsId, Endpoint),
+    presence: watch::Sender<Presence>,
+    _stop: DropGuard,
 }
-
-/// What a connection between two devices carries.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum LinkKind {
-    Replication,
-    Lease,
-    Move,
-}
-
-/// The devices being dialed, each with its server and address, and the token that cancels the dialing.
-type Dialing = HashMap<DeviceId, ((SdsId, Endpoint), CancellationToken)>;
 
 /// The connections to peer devices that are up, and the tasks that dial them.
 #[derive(Debug)]
@@ -106,17 +92,21 @@ impl Links {
     }
 
     /// Keeps dialing exactly those of `peers` whose id is higher than this device's.
-    pub(crate) fn dial(&mut self, peers: &HashMap<DeviceId, (SdsId, Endpoint)>) {
+    pub(crate) fn dial(&mut self, peers: &HashMap<DeviceId, (SdsId, Endpoint)>, map: &ClusterMap) {
         let higher = peers.iter().filter(|(device, _)| **device > self.own.device);
         let before = std::mem::take(&mut self.dialing);
-        self.dialing = self.redial(before, higher, &[LinkKind::Replication, LinkKind::Lease]);
+        self.dialing = self.redial(before, higher, &[LinkKind::Replication, LinkKind::Lease], map);
     }
 
     /// Keeps dialing exactly these targets of volume moves. Returns the connections to former targets, for the caller
     /// to close.
-    pub(crate) fn dial_targets(&mut self, targets: &HashMap<DeviceId, (SdsId, Endpoint)>) -> Vec<ConnectionId> {
+    pub(crate) fn dial_targets(
+        &mut self,
+        targets: &HashMap<DeviceId, (SdsId, Endpoint)>,
+        map: &ClusterMap,
+    ) -> Vec<ConnectionId> {
         let before = std::mem::take(&mut self.dialing_targets);
-        self.dialing_targets = self.redial(before, targets.iter(), &[LinkKind::Move]);
+        self.dialing_targets = self.redial(before, targets.iter(), &[LinkKind::Move], map);
         self.targets.iter().filter(|(device, _)| !targets.contains_key(device)).map(|(_, id)| *id).collect()
     }
 
@@ -131,14 +121,18 @@ impl Links {
         mut before: Dialing,
         wanted: impl Iterator<Item = (&'a DeviceId, &'a (SdsId, Endpoint))>,
         purposes: &[LinkKind],
+        map: &ClusterMap,
     ) -> Dialing {
         let mut dialing = Dialing::new();
-        for (device, (sds, endpoint)) in wanted {
-            if before.get(device).is_some_and(|((server, at), _)| server == sds && at == endpoint) {
-                dialing.extend(before.remove_entry(device));
+        for (device, address @ (sds, endpoint)) in wanted {
+            let now = map.devices.get(device).map(|it| it.incarnation).filter(|_| map.is_device_up(*device));
+            if let Some(dialed) = before.remove(device).filter(|dialed| dialed.address == *address) {
+                dialed.presence.send_if_modified(|presence| std::mem::replace(presence, now) != now);
+                dialing.insert(*device, dialed);
                 continue;
             }
             let stop = CancellationToken::new();
+            let presence = watch::Sender::new(now);
             for kind in purposes.iter().copied() {
                 let dialer = Dialer {
                     cluster: self.cluster,
@@ -150,18 +144,16 @@ impl Links {
                     kind,
                     up: self.up.clone(),
                 };
-                tokio::task::spawn_local(stop.clone().run_until_cancelled_owned(dialer.run()));
+                tokio::task::spawn_local(stop.clone().run_until_cancelled_owned(dialer.run(presence.subscribe())));
             }
-            dialing.insert(*device, ((*sds, endpoint.clone()), stop));
+            dialing.insert(*device, Dialed { address: address.clone(), presence, _stop: stop.drop_guard() });
         }
-        before.values().for_each(|(_, stop)| stop.cancel());
         dialing
     }
 
     pub(crate) fn stop(&mut self) {
-        for (_, stop) in self.dialing.values().chain(self.dialing_targets.values()) {
-            stop.cancel();
-        }
+        self.dialing.clear();
+        self.dialing_targets.clear();
     }
 
     /// Returns the replication connection to this incarnation of a peer.
@@ -199,69 +191,6 @@ impl Links {
     pub(crate) fn lease_down(&mut self, member: Member, id: ConnectionId) {
         if self.leases.get(&member.device).is_some_and(|(_, known)| *known == id) {
             self.leases.remove(&member.device);
-        }
-    }
-}
-
-struct Dialer {
-    cluster: ClusterId,
-    own: Member,
-    device: DeviceId,
-    sds: SdsId,
-    endpoint: Endpoint,
-    tls: TlsContext,
-    kind: LinkKind,
-    up: mpsc::Sender<LinkUp>,
-}
-
-impl Dialer {
-    /// Connects to a peer device, and reconnects after every disconnect, until cancelled.
-    async fn run(self) {
-        loop {
-            match tokio::time::timeout(HANDSHAKE_TIMEOUT, self.handshake()).await {
-                Ok(Ok((member, version, stream, leftover))) => {
-                    let redial_guard = CancellationToken::new();
-                    let guard = redial_guard.clone().drop_guard();
-                    let up = LinkUp { member, version, kind: self.kind, stream, leftover, redial_guard: guard };
-                    if self.up.send(up).await.is_err() {
-                        return;
-                    }
-                    redial_guard.cancelled().await;
-                }
-                Ok(Err(error)) => tracing::debug!(peer = %self.endpoint, %error, "cannot connect to the peer"),
-                Err(_) => tracing::debug!(peer = %self.endpoint, "handshake with the peer timed out"),
-            }
-            tokio::time::sleep(REDIAL_DELAY).await;
-        }
-    }
-
-    async fn handshake(&self) -> anyhow::Result<(Member, u16, DataStream, BytesMut)> {
-        let stream = dial_data(&self.endpoint, self.sds, [self.own.device.get(), self.device.get()], &self.tls).await?;
-        let peer = match self.kind {
-            LinkKind::Replication => Peer::Replication(self.own),
-            LinkKind::Lease => Peer::Lease(self.own),
-            LinkKind::Move => Peer::Move(self.own),
-        };
-        let hello = Hello {
-            oldest: wire::OLDEST_PEER_VERSION,
-            newest: PROTOCOL_VERSION,
-            cluster: self.cluster,
-            device: self.device,
-            peer,
-        };
-        let mut queue = FrameQueue::default();
-        queue.push(FrameKind::Hello, 1, &hello, Bytes::new());
-        let mut reader = FrameReader::new(stream);
-        queue.send_all(reader.stream_mut()).await?;
-        let answer = reader.next().await?.ok_or_else(|| anyhow::anyhow!("connection closed during the handshake"))?;
-        match answer.header.kind {
-            FrameKind::HelloReply => {
-                let reply: HelloReply = answer.message()?;
-                let member = Member { device: self.device, sds: self.sds, incarnation: reply.incarnation };
-                let (stream, leftover) = reader.into_parts();
-                Ok((member, reply.version, stream, leftover))
-            }
-            _ => anyhow::bail!("refused: {}", answer.message::<Refusal>()?.why),
         }
     }
 }
@@ -327,11 +256,12 @@ impl Links {
         (remote, version): (RemoteEnd, u16),
         stream: DataStream,
         leftover: BytesMut,
-        redial_guard: Option<tokio_util::sync::DropGuard>,
+        redial_guard: Option<DropGuard>,
     ) -> ConnectionId {
         let id = cx.connections.open((remote, version), stream, leftover, redial_guard);
         match remote {
-            RemoteEnd::Sdc { .. } | RemoteEnd::MoveSource => {}
+            RemoteEnd::Sdc { .. } => cx.renewal.wake(),
+            RemoteEnd::MoveSource => {}
             RemoteEnd::MoveTarget(device) => {
                 if let Some(old) = self.targets.insert(device, id) {
                     self.close(cx.env, cx.connections, cx.pgs, old);
@@ -494,12 +424,15 @@ fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
 mod tests {
     use std::sync::Arc;
 
-    use pflex_common::map::ClusterMap;
-    use pflex_proto::pb;
+    use pflex_common::frame_io::FrameReader;
+    use pflex_proto::{
+        data::{Hello, PROTOCOL_VERSION, Peer},
+        pb,
+    };
     use tokio::net::TcpStream;
 
     use super::*;
-    use crate::worker::{Accepted, Command, DeviceHandle, testing};
+    use crate::worker::{Accepted, Command, DeviceHandle, peers::dialer::HANDSHAKE_TIMEOUT, testing};
 
     fn member(device: u32, incarnation: u64) -> Member {
         Member { device: DeviceId(device), sds: SdsId(device), incarnation: Incarnation(incarnation) }

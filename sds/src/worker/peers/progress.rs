@@ -3,13 +3,20 @@
 //!
 //! Reports travel behind the link's other messages, so each also marks a position in that queue. On a slow link they
 //! are late, so any received byte confirms the last one.
+//!
+//! An idle link is silent. A device asks for reports until the peer has finished its last message, and answers while it
+//! is asked. It counts any other input as a request too, because the report that asks may be far behind.
 
 use std::{
     collections::{HashMap, VecDeque},
     time::Duration,
 };
 
-use pflex_proto::{data::Progress, frame::FrameKind, ids::DeviceId};
+use pflex_proto::{
+    data::{DIGESTS_SINCE, Progress},
+    frame::FrameKind,
+    ids::DeviceId,
+};
 
 use super::{
     links::Links,
@@ -28,6 +35,10 @@ const SILENCE: Duration = Duration::from_millis(500);
 /// A disk counts as working until it has been stuck at one change for this long. Healthy disks pause for a second or
 /// two under load. With the peers' timeout this stays below the default `liveness.device_stall_ms`.
 const DISK_PAUSE: Duration = Duration::from_secs(3);
+/// An unchanged report of space is repeated for this long, in case the peer's map was late.
+const SPACE_REPEATED_FOR: Duration = Duration::from_secs(3);
+/// Afterwards it is repeated at this interval.
+const SPACE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum reports of one peer that wait for the disk. Later ones are not echoed.
 const MAX_UNFINISHED: usize = 64;
 
@@ -56,6 +67,14 @@ struct LinkReports {
     /// The peer's `sent_at` values, each with the newest change and request for digests that preceded it here.
     unfinished: VecDeque<(u64, Ticket, ReadNumber)>,
     finished: u64,
+    /// When this device last sent a message.
+    sent_at: Time,
+    /// When the peer last asked for reports, or may have.
+    asked_at: Option<Time>,
+    /// The last report since the last tick has asked for none.
+    is_peer_idle: bool,
+    /// The last report of space, since when it has been the same, and when it was last sent.
+    space: Option<(SpaceReport, Time, Time)>,
 }
 
 impl ProgressReports {
@@ -89,12 +108,14 @@ impl ProgressReports {
             let link = self.links.entry(id).or_default();
             let is_unread = connection.socket.is_throttled() || (is_inbox_blocked && connection.is_readable());
             link.observe(now, connection.socket.take_received(), was_paused || is_unread || is_held(id));
+            // Expires after 0.7: a server of 0.6.0 takes silence for a link that has failed.
+            if connection.take_sent() || connection.version < DIGESTS_SINCE {
+                link.sent_at = now;
+            }
             progress.0.insert(member, link.peer);
-            if is_due {
-                let report = LinkReport {
-                    progress: link.report(now, oldest, is_disk_working),
-                    space: space.remove(&member.device),
-                };
+            let space = space.remove(&member.device).filter(|report| link.is_space_due(now, report));
+            if is_due && (link.is_wanted(now) || space.is_some()) {
+                let report = LinkReport { progress: link.report(now, oldest, is_disk_working), space };
                 connections.notify(id, FrameKind::Progress, &report);
             }
         }
@@ -121,7 +142,8 @@ fn waited<T: PartialEq>(last: &mut (Option<T>, Time), oldest: Option<T>, now: Ti
 impl LinkReports {
     fn on_report(&mut self, report: Progress, last_change: Ticket, last_read: ReadNumber) {
         (self.peer.finished, self.is_peer_working) = (Time(report.finished), report.is_working);
-        if self.unfinished.len() < MAX_UNFINISHED {
+        self.is_peer_idle = report.sent_at == 0;
+        if !self.is_peer_idle && self.unfinished.len() < MAX_UNFINISHED {
             self.unfinished.push_back((report.sent_at, last_change, last_read));
         }
     }
@@ -131,10 +153,37 @@ impl LinkReports {
         if has_received || is_unread {
             self.heard_at = now;
         }
+        let is_peer_idle = std::mem::take(&mut self.is_peer_idle);
+        if (has_received && !is_peer_idle) || is_unread {
+            self.asked_at = Some(now);
+        }
         if (has_received && self.is_peer_working) || is_unread {
             // Dated a tick back, so that sampling does not delay the removal of a frozen peer.
             self.peer.working_at = Time(now.0.saturating_sub(TICK.as_nanos() as u64));
         }
+    }
+
+    /// Returns whether the peer has yet to finish a message of this device.
+    fn is_waiting(&self) -> bool {
+        self.peer.finished < self.sent_at
+    }
+
+    fn is_wanted(&self, now: Time) -> bool {
+        self.is_waiting() || !self.unfinished.is_empty() || self.asked_at.is_some_and(|at| now.since(at) < SILENCE)
+    }
+
+    /// Returns whether to send this report of space, and records it if so.
+    fn is_space_due(&mut self, now: Time, report: &SpaceReport) -> bool {
+        let is_wanted = self.is_wanted(now);
+        let Some((_, since, sent_at)) = self.space.as_mut().filter(|(last, ..)| last == report) else {
+            self.space = Some((report.clone(), now, now));
+            return true;
+        };
+        let is_due = is_wanted || now.since(*since) < SPACE_REPEATED_FOR || now.since(*sent_at) >= SPACE_INTERVAL;
+        if is_due {
+            *sent_at = now;
+        }
+        is_due
     }
 
     fn report(&mut self, now: Time, (oldest_change, oldest_read): Oldest, is_disk_working: bool) -> Progress {
@@ -145,7 +194,7 @@ impl LinkReports {
             self.finished = sent_at;
         }
         let is_working = is_disk_working && now.since(self.heard_at) < SILENCE;
-        Progress { sent_at: now.0, finished: self.finished, is_working }
+        Progress { sent_at: if self.is_waiting() { now.0 } else { 0 }, finished: self.finished, is_working }
     }
 }
 
@@ -166,6 +215,49 @@ mod tests {
         let echoed =
             [Some(5), Some(6), Some(9), None].map(|oldest| link.report(Time(0), (oldest.map(Ticket), None), true));
         assert_eq!(echoed.map(|report| report.finished), [0, 100, 100, 200]);
+    }
+
+    /// Returns the reports that each end of a link sends in each of 20 s. The first end sends a message in second 5,
+    /// which the other's disk finishes in second 15.
+    fn reports_per_second() -> Vec<[usize; 2]> {
+        let mut ends = [LinkReports::default(), LinkReports::default()];
+        let mut has_input = [false; 2];
+        let mut counts = vec![[0; 2]; 20];
+        for tick in 1..100 {
+            let now = Time(tick * REPORT_INTERVAL.as_nanos() as u64);
+            if now == second(5) {
+                ends[0].sent_at = now;
+                has_input[1] = true;
+            }
+            for (own, peer) in [(0, 1), (1, 0)] {
+                ends[own].observe(now, std::mem::take(&mut has_input[own]), false);
+                if ends[own].is_wanted(now) {
+                    let pending = (own == 1 && now < second(15)).then_some(Ticket(1));
+                    let report = ends[own].report(now, (pending, None), true);
+                    assert!(report.is_working || own == 0, "a peer with a deep queue must count as working");
+                    ends[peer].on_report(report, Ticket(1), ReadNumber::default());
+                    has_input[peer] = true;
+                    counts[tick as usize / 5][own] += 1;
+                }
+            }
+        }
+        counts
+    }
+
+    #[test]
+    fn a_link_has_reports_only_while_a_message_is_unfinished() {
+        let counts = reports_per_second();
+        assert_eq!(counts[..5], [[0, 0]; 5]);
+        assert_eq!(counts[5..15], [[5, 5]; 10]);
+        assert_eq!(counts[16..], [[0, 0]; 4]);
+    }
+
+    #[test]
+    fn an_unchanged_report_of_space_is_repeated_rarely() {
+        let mut link = LinkReports::default();
+        let report = |at| SpaceReport { free: u64::from(at >= 25), ..SpaceReport::default() };
+        let sent = Vec::from_iter((0..30).filter(|at| link.is_space_due(second(*at), &report(*at))));
+        assert_eq!(sent, [0, 1, 2, 12, 22, 25, 26, 27]);
     }
 
     #[test]

@@ -438,11 +438,9 @@ impl ScrubScheduler {
         let whole = |pg: PgId| store.pg_count_of(pg.pool).map_or(pg, |known| parent_pg(pg, known.pg_count));
         // Take the primaries from the cluster map, not from the local replicas' roles: a heartbeat's scrub status
         // refers to the map revision that it confirms.
-        let open = |(pg, config): (&PgId, &std::sync::Arc<pflex_proto::pg_config::PgConfig>)| {
-            config.primary == Some(own.device) && !self.done.contains(&whole(*pg))
-        };
+        let is_all_done = || map.pgs_led_by(own.device).all(|pg| self.done.contains(&whole(pg)));
         let unrecorded = self.comparisons.differences.unrecorded();
-        let done = pass > 0 && self.remaining_chunks() == 0 && unrecorded.is_empty() && !map.pgs.iter().any(open);
+        let done = pass > 0 && self.remaining_chunks() == 0 && unrecorded.is_empty() && is_all_done();
         let counters = &env.counters;
         *counters.comparisons() = unrecorded.iter().cloned().collect();
         let mut tree = None;

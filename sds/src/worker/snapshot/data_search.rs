@@ -101,12 +101,11 @@ impl DataSearch {
         // The map has no tree for a volume that has only ever had one layer.
         let view = map.trees.get(&volume.vtree).map_or_else(|| Tree::new().view(head), |tree| tree.layers.view(head));
         self.view = Some((Arc::clone(map), view));
-        let primaries =
-            map.pgs.values().filter(|config| config.pg.pool == volume.pool && config.primary == Some(device));
+        let primaries = map.pgs_led_by(device).filter(|pg| pg.pool == volume.pool);
         let scope = Scope {
             tree: volume.vtree,
             pg_count: map.pools.get(&volume.pool).map_or(1, |pool| pool.pg_count),
-            primary_pgs: primaries.map(|config| config.pg.index).collect(),
+            primary_pgs: primaries.map(|pg| pg.index).collect(),
         };
         if scope != self.scope {
             self.next = Some(ChunkId { vtree: scope.tree, layer: LayerId(0), index: locate(self.from).0 });

@@ -116,7 +116,7 @@ async fn a_scrub_checks_every_chunk_once_and_many_in_one_tick() {
             to_activate: false,
             coding: None,
         };
-        Arc::make_mut(&mut node.worker.env.map).pgs.insert(pg(0), Arc::new(config));
+        Arc::make_mut(&mut node.worker.env.map).insert_pg(config);
         node.configure(own, Vec::new());
         node.worker.scrub.set_order(Some(ScrubOrder { pass: 1, bytes_per_second: 0 }));
         let (counters, mut ticks) = (Arc::clone(&node.worker.env.counters), 0);

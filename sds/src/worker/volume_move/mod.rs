@@ -103,13 +103,18 @@ impl VolumeMoves {
             outgoing.get(&piece.stack.vtree).is_some_and(|round| round.is_in_flight(piece.stack, *request))
         });
         let pools: BTreeSet<_> = outgoing.values().map(|round| round.moving.to_pool).collect();
-        let targets = map.devices.values().filter(|device| device.pool.is_some_and(|pool| pools.contains(&pool)));
+        let targets = pools.iter().flat_map(|pool| map.devices.values().filter(|device| device.pool == Some(*pool)));
         let targets =
             targets.filter_map(|device| Some((device.id, (device.sds, map.sds.get(&device.sds)?.data.clone()?))));
-        for unused in links.dial_targets(&targets.collect()) {
+        for unused in links.dial_targets(&targets.collect(), map) {
             links.close_target(connections, unused);
         }
         self.has_work = true;
+    }
+
+    /// Returns whether this device has data to read for a volume move.
+    pub(super) fn is_source(&self) -> bool {
+        !self.outgoing.is_empty()
     }
 
     /// Times out a volume move's unanswered copy requests and retries its failed steps. Runs every tick.

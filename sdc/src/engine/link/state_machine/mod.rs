@@ -124,6 +124,11 @@ impl LinkState {
         self.sent.is_empty() && self.sessions.values().all(|session| session.opening.is_none())
     }
 
+    /// Whether a request waits for flow control.
+    pub(super) fn has_queued(&self) -> bool {
+        self.window.has_waiting()
+    }
+
     /// Starts a request, or queues it for [`Self::start_queued`].
     pub(super) fn submit(&mut self, submission: Submission, now: Instant) {
         if let Some(submission) = self.window.admit(submission, now) {

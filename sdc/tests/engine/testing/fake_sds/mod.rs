@@ -85,7 +85,7 @@ pub(crate) struct Shared {
     pub(crate) faults: Faults,
     /// How long a fake SDS waits before it reads from a new connection, given the number of earlier connections.
     pub(crate) accept_delay: fn(u64) -> std::time::Duration,
-    connections: u64,
+    pub(crate) connections: u64,
     /// The fake SDSs refuse larger writes as if the pool were full.
     pub(crate) max_write_bytes: u32,
     pub(crate) requests: u64,

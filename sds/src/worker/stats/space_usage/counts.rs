@@ -63,11 +63,10 @@ pub(super) struct TreeCount {
 impl Placement {
     pub(super) fn of(map: &ClusterMap, device: DeviceId) -> Self {
         let pool = map.devices.get(&device).and_then(|device| map.pools.get(&device.pool?));
-        let primaries = map.pgs.values().filter(|config| config.primary == Some(device));
         Self {
             pool: pool.map(|pool| pool.id),
             pg_count: pool.map_or(0, |pool| pool.pg_count),
-            primary_pgs: primaries.map(|config| config.pg).collect(),
+            primary_pgs: map.pgs_led_by(device).collect(),
         }
     }
 

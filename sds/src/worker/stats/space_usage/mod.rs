@@ -193,7 +193,7 @@ impl UsageAccounting {
     fn census(&mut self, device: DeviceId) -> Option<DeviceCensus> {
         let map = self.map.as_ref()?;
         // In a coded pool a complete holder counts too, with its shards.
-        let in_sync = map.pgs.values().filter(|config| {
+        let in_sync = map.pgs_on(device).filter(|config| {
             config.member(device).is_some() || config.coding.as_ref().is_some_and(|it| it.complete.contains(&device))
         });
         let mut census = DeviceCensus {
