@@ -13,7 +13,7 @@ use pflex_common::{
 };
 use pflex_mdm_core::{
     command::{ATTRIBUTES_VERSION, Answer, Body, Command, FIRST_VERSION, Outcome, Request, compat, proto},
-    state::State,
+    state::{State, limits},
 };
 use pflex_mdm_raft::{EncodedCommand, ProposeError, RaftGroup, ReadError, group::MAX_PROPOSALS};
 use pflex_proto::{
@@ -28,7 +28,7 @@ use tonic::Status;
 
 use super::{
     alerts::Senders,
-    auth::{access_control::Caller, denials::DeniedRequests, grace::Grace, login_throttle::LoginThrottle},
+    auth::{AuthState, access_control::Caller, grace::Grace, login_throttle::LoginThrottle},
     convert::SoftState,
     dry_run, error,
     health::{comparisons::Comparisons, findings::FirstSeen},
@@ -54,13 +54,15 @@ const QUORUM_ACK_BACKOFF: Duration = Duration::from_millis(3);
 /// How often a request whose commit is slow looks for the outcome of an earlier attempt.
 const JOIN_POLL: Duration = Duration::from_millis(100);
 
+/// Enough for the most servers and clients that a cluster may have, with a reserve for all other callers.
+const DEFAULT_CONNECTIONS: usize = 2 * (limits::MAX_SDS + limits::MAX_SDCS) + 4_096;
+
 /// Concurrency limits of one MDM. Excess requests are refused with a retry delay. Raft has its own port and threads and
 /// is not affected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Client connections. Every SDS and SDC has one to each MDM that it calls or watches, and each takes a file
-    /// descriptor.
+    /// Client connections. Every SDS and SDC has two to the leader, and each takes a file descriptor.
     pub connections: usize,
     /// Raft proposals in flight. One log sync commits a few hundred; a much longer queue would only make clients time
     /// out.
@@ -75,7 +77,7 @@ pub struct Limits {
 
 impl Default for Limits {
     fn default() -> Self {
-        Self { connections: 8_192, proposals: MAX_PROPOSALS, reads: 8_192, shared_rows: usize::MAX }
+        Self { connections: DEFAULT_CONNECTIONS, proposals: MAX_PROPOSALS, reads: 8_192, shared_rows: usize::MAX }
     }
 }
 
@@ -105,7 +107,7 @@ struct Inner {
     comparisons: Comparisons,
     restart: Shutdown,
     rollback_detector: RollbackDetector,
-    denied_requests: DeniedRequests,
+    auth: AuthState,
     server_streams: ServerStreams,
     temporary_mappings: TemporaryMappings,
     schedules: Schedules,
@@ -155,7 +157,7 @@ impl Api {
             first_seen: FirstSeen::default(),
             comparisons: Comparisons::default(),
             restart: Shutdown::new(),
-            denied_requests: DeniedRequests::default(),
+            auth: AuthState::default(),
             server_streams: ServerStreams::default(),
             temporary_mappings: TemporaryMappings::default(),
             schedules: Schedules::default(),
@@ -244,9 +246,8 @@ impl Api {
         &self.0.rollback_detector
     }
 
-    /// Returns the refused requests that are not yet in the audit log.
-    pub(super) fn denied_requests(&self) -> &DeniedRequests {
-        &self.0.denied_requests
+    pub(super) fn auth(&self) -> &AuthState {
+        &self.0.auth
     }
 
     /// Returns the servers' snapshot barrier streams and layer reports (leader only).

@@ -3,6 +3,7 @@
 
 pub(super) mod pg_proposal_queue;
 pub(super) mod rejected_tokens;
+mod token_usage;
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,13 +15,11 @@ use pflex_links::Node;
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::DeviceId,
-    pb::{
-        AckTokensRequest, PgProposal, PgProposalResult, ReconfigureReply, ReconfigureRequest, TokenUse,
-        placement_client::PlacementClient, tokens_client::TokensClient,
-    },
+    pb::{PgProposal, PgProposalResult, ReconfigureReply, ReconfigureRequest, placement_client::PlacementClient},
     pg_config::PgConfig,
 };
 use tokio::{sync::mpsc, task::JoinHandle};
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{info, warn};
 
 use super::{Server, heartbeat};
@@ -47,23 +46,18 @@ const MAX_PROPOSAL_BACKOFF: Duration = Duration::from_secs(5);
 /// Minimum interval between key fetches, so that forged key ids cannot make this server flood the MDM. A client whose
 /// token has a key newer than the last fetch retries.
 const MIN_KEY_FETCH_INTERVAL: Duration = Duration::from_millis(250);
-/// IO tokens per usage report (ACK) to the MDM, a quarter of what a Raft command may carry. In per-io mode every
-/// operation has its own token.
-const ACK_BATCH: usize = 4096;
-/// Timeout for reporting IO token usage to the MDM. Usage records are dropped rather than delivered late.
-const ACK_TIMEOUT: CallTimeouts = CallTimeouts::within(Duration::from_secs(10));
 
 /// Forwards the data threads' reports to the MDM until all those threads have ended.
 pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>, map: Watcher) {
     let mut batch = Vec::new();
-    let mut acking: Option<JoinHandle<()>> = None;
+    let usage = Arc::<token_usage::UnreportedUsage>::default();
+    let _reporting = AbortOnDropHandle::new(tokio::spawn(token_usage::run(Arc::clone(&server), Arc::clone(&usage))));
     let mut asking: Option<JoinHandle<()>> = None;
     let (proposals, queue) = mpsc::channel(BATCH);
     let proposing = tokio::spawn(propose_all(Arc::clone(&server), queue));
     let (bad_tokens, queue) = mpsc::channel(rejected_tokens::QUEUE_CAPACITY);
     tokio::spawn(rejected_tokens::run(Arc::clone(&server), queue));
     while reports.recv_many(&mut batch, BATCH).await > 0 {
-        let mut uses = Vec::new();
         let mut unknown_key = false;
         for report in batch.drain(..) {
             match report {
@@ -75,7 +69,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                     drop(proposals.send(ProposalRequest::Withdraw(device, joiner)).await);
                 }
                 Report::UnknownKey => unknown_key = true,
-                Report::TokenUses(more) => uses.extend(more),
+                Report::TokenUses(more) => usage.add(more),
                 // Never block on the counts of rejected tokens: PG proposals, which IO waits for, pass through the same
                 // loop.
                 Report::BadTokens(more) => {
@@ -92,11 +86,6 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
                 tokio::time::sleep(MIN_KEY_FETCH_INTERVAL).await;
             }));
         }
-        // Only one token usage report (ACK) to the MDM is in flight at a time. Usage that arrives meanwhile is dropped
-        // rather than queued.
-        if !uses.is_empty() && acking.as_ref().is_none_or(JoinHandle::is_finished) {
-            acking = Some(tokio::spawn(ack(Arc::clone(&server), uses)));
-        }
     }
     drop(proposals);
     drop(proposing.await);
@@ -111,20 +100,6 @@ fn suspect_link(server: &Server, map: &Watcher, proposal: &Proposal) {
     };
     if let Some(device) = map.borrow().as_ref().and_then(|map| map.devices.get(&device)) {
         server.links.suspect(Node::Server(device.sds));
-    }
-}
-
-async fn ack(server: Arc<Server>, uses: Vec<TokenUse>) {
-    for uses in uses.chunks(ACK_BATCH) {
-        let call = |connection, id| {
-            let request = AckTokensRequest { request: Some(id), sds_id: server.id.0, uses: uses.to_vec() };
-            async move { TokensClient::new(connection).ack(request).await }
-        };
-        if let Err(error) = server.client.write(ACK_TIMEOUT, call).await {
-            // Drop the remaining batches of token usage, which would time out too. Later usage goes into the next
-            // report.
-            return warn!(%error, "cannot report IO token usage to the MDM");
-        }
     }
 }
 

@@ -358,13 +358,13 @@ impl Api {
 
     /// Records, for the audit log, a connection that was refused before its first request.
     pub(crate) fn audit_denied_connection(&self, peer: &Peer, why: &str) {
-        self.denied_requests().record(&format_peer_address(Some(peer)), why);
+        self.auth().denied_requests.record(&format_peer_address(Some(peer)), why);
     }
 
     /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
     pub(in crate::api) fn audit_denial(&self, who: &str, refusal: Status) -> Status {
         if matches!(grpc_error_status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
-            self.denied_requests().record(who, refusal.message());
+            self.auth().denied_requests.record(who, refusal.message());
         }
         refusal
     }

@@ -57,7 +57,7 @@ fn truncate(text: &str) -> String {
 /// writes them only to its process log.
 pub(crate) async fn flush_periodically(api: Api, shutdown: Shutdown) {
     while tokio::time::timeout(FLUSH_INTERVAL, shutdown.cancelled()).await.is_err() {
-        let callers = api.denied_requests().drain();
+        let callers = api.auth().denied_requests.drain();
         for caller in &callers {
             tracing::warn!(who = %caller.who, times = caller.times, "request denied: {}", caller.what);
         }

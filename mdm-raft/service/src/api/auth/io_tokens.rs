@@ -75,18 +75,7 @@ impl Tokens for Api {
     async fn ack(&self, request: Request<AckTokensRequest>) -> Result<Response<AckTokensReply>, Status> {
         let request = request.into_inner();
         self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
-        let uses = request
-            .uses
-            .into_iter()
-            .map(|used| proto::TokenUse {
-                token_id: used.token_id,
-                reads: used.reads,
-                writes: used.writes,
-                read_bytes: used.read_bytes,
-                written_bytes: used.written_bytes,
-            })
-            .collect();
-        self.propose(request.request, Body::AckTokens(proto::AckTokens { sds_id: request.sds_id, uses })).await?;
+        super::token_usage::record(self, request).await?;
         Ok(Response::new(AckTokensReply {}))
     }
 

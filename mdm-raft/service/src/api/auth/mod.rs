@@ -10,4 +10,12 @@ pub(super) mod stream_expiry;
 #[cfg(test)]
 pub(super) mod tests;
 pub(super) mod token_rejections;
+mod token_usage;
 pub(super) mod users;
+
+/// What this MDM has collected for the audit, and has yet to propose.
+#[derive(Default)]
+pub(super) struct AuthState {
+    denied_requests: denials::DeniedRequests,
+    token_usage: token_usage::TokenUsage,
+}
