@@ -357,7 +357,7 @@ mod tests {
         let timeout = Duration::from_secs(60);
         let session =
             Session::new(vec![Endpoint::new("127.0.0.1", port)], timeout, Trace::new(1, 1), &TlsContext::plaintext());
-        let request = ListRequest { stale: true, name: String::new() };
+        let request = ListRequest { stale: true, name: String::new(), brief: false };
         for freshness in [Freshness::Linearizable, Freshness::Stale] {
             let listed = mdm_read!(session, "list volumes", freshness, Admin.list_volumes(request.clone())).unwrap();
             assert_eq!(listed.volumes.len(), 524_288);

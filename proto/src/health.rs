@@ -184,6 +184,8 @@ codes! {
     PgsUnassigned = "pgs-unassigned", "add servers or devices";
     /// A pool's count of placement groups leaves devices idle, or gives each too few replicas.
     TooFewPgs = "too-few-pgs", "run `pflex pool set-pgs POOL auto`";
+    /// A pool has so many devices that its placement groups let only a few of them rebuild one.
+    PoolTooLarge = "pool-too-large", "put some devices into another pool";
     /// A forced promotion is in progress.
     PgFrozen = "pg-frozen", "finish it, or run `pflex pg unfreeze`";
     /// A server ignores the minimum of in-sync replicas.

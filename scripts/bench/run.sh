@@ -37,6 +37,7 @@ case $name in
   telemetry) ;& # cost of exporting traces, metrics and logs, for 4 KiB requests
   console) # console with 1,000 volumes and 200 viewers: first load, CPU, time to show a fault
     make setup build ;;
+  partners) ;& # the rebuild of one of 32 disks, each with a low rate; PFLEX=BINARY measures another build
   resync) # the resync of a server that has missed a minute of small writes; PFLEX=BINARY measures another build
     make setup ${BUILD:+build} ;;
   load) # overload, and background jobs beside applications; ARGS=soak for ten verified minutes
@@ -68,7 +69,7 @@ case $name in
     command+=(--rounds 3) ;;
   placement) # a simulated pool that grows to 800 disks: balance, disks in a rebuild, planning time
     make rocksdb
-    exec cargo test --locked --profile "$PROFILE" --package pflex-mdm-core --lib -- --ignored --nocapture 100_servers ;;
+    exec cargo test --locked --profile "$PROFILE" --package pflex-mdm-core --lib -- --ignored --nocapture 100_servers large_pools ;;
   erasure) # the erasure codec: encoding compared with ISA-L, and the time to decode 4 KiB
     install erasure
     compile --package pflex-erasure --example erasure_speed

@@ -224,7 +224,7 @@ impl StartupWaiter<'_> {
         let session = session.with_timeout(POLL_TIMEOUT);
         loop {
             self.children.check(self.layout)?;
-            let request = ListRequest { stale: false, name: String::new() };
+            let request = ListRequest { stale: false, name: String::new(), brief: false };
             let result = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request));
             let missing = match result {
                 Ok(reply) => {
@@ -341,7 +341,7 @@ pub(super) fn check_healthy(status: &ClusterStatus) -> Result<(), String> {
 
 /// The names of the servers and clients that the cluster has.
 pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<String>, Failure> {
-    let request = ListRequest { stale: false, name: String::new() };
+    let request = ListRequest { stale: false, name: String::new(), brief: false };
     let servers = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request.clone()))?.sds;
     let clients = mdm_read!(session, "list clients", Freshness::Linearizable, Admin.list_sdcs(request))?.sdcs;
     let servers = servers.into_iter().filter_map(|row| Some(row.sds?.name));
@@ -351,7 +351,7 @@ pub(super) async fn existing_components(session: &Session) -> Result<BTreeSet<St
 /// Returns the pools that waiting cannot make healthy: they have fewer servers than copies or shards, or unassigned
 /// placement groups.
 pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<String>, Failure> {
-    let request = ListRequest { stale: false, name: String::new() };
+    let request = ListRequest { stale: false, name: String::new(), brief: false };
     let servers = mdm_read!(session, "list servers", Freshness::Linearizable, Admin.list_sds(request.clone()))?.sds;
     let serving = |domain: u32| {
         let alive =

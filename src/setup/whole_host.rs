@@ -540,7 +540,7 @@ impl Host {
 
 /// Creates the first pool. It takes data once a second server has joined.
 async fn create_pool(session: &Session) -> Result<(), Failure> {
-    let request = ListRequest { stale: false, name: String::new() };
+    let request = ListRequest { stale: false, name: String::new(), brief: false };
     if !mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request))?.pools.is_empty() {
         return Ok(());
     }

@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 pub(crate) async fn hand_over(mdm: &str, name: &str, client: &str) -> Result<(), Box<dyn Error>> {
     // For a secured cluster, also call `TlsContext::trust_ca` and `MdmClient::set_token`.
     let admin = Admin::new(MdmClient::new("handover", vec![mdm.parse()?], &TlsContext::plaintext()));
-    let request = pb::ListRequest { stale: false, name: name.to_owned() };
+    let request = pb::ListRequest { stale: false, name: name.to_owned(), brief: false };
     let volume = mdm_read!(admin, Admin.list_volumes(request))?.volumes.pop().ok_or("no such volume")?;
     if let Some(places) = admin.where_attached(&volume).await? {
         return Err(format!("{name} is {places}").into());

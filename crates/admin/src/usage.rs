@@ -156,12 +156,13 @@ impl Admin {
     }
 
     pub(crate) async fn volume(&self, name: &str) -> Result<Volume, MdmError> {
-        let request = ListRequest { stale: false, name: name.to_owned() };
+        let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
         Ok(mdm_read!(self, Admin.list_volumes(request))?.volumes.pop().unwrap_or_default())
     }
 
     pub(crate) async fn clients(&self, name: &str) -> Result<Vec<SdcRow>, MdmError> {
-        Ok(mdm_read!(self, Admin.list_sdcs(ListRequest { stale: self.is_stale, name: name.to_owned() }))?.sdcs)
+        Ok(mdm_read!(self, Admin.list_sdcs(ListRequest { stale: self.is_stale, name: name.to_owned(), brief: false }))?
+            .sdcs)
     }
 
     /// Returns the NVMe hosts, without a request if `mappings` has none.

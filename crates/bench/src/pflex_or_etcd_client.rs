@@ -114,7 +114,7 @@ impl Client {
                 let name = names[*turn].clone();
                 let found = client
                     .read(DEFAULT_TIMEOUTS, |connection| {
-                        let list = ListRequest { stale: false, name: name.clone() };
+                        let list = ListRequest { stale: false, name: name.clone(), brief: false };
                         async move { AdminClient::new(connection).list_volumes(list).await }
                     })
                     .await?;
@@ -137,7 +137,7 @@ impl Client {
 async fn make_volume(client: &MdmClient, names: &[String; 2]) -> anyhow::Result<String> {
     for name in names {
         let list = |connection| {
-            let list = ListRequest { stale: false, name: name.clone() };
+            let list = ListRequest { stale: false, name: name.clone(), brief: false };
             async move { AdminClient::new(connection).list_volumes(list).await }
         };
         if client.read(DEFAULT_TIMEOUTS, list).await.is_ok() {

@@ -189,7 +189,7 @@ impl Operation {
     }
 
     async fn perform(self, admin: &Admin, console: &Console) -> anyhow::Result<()> {
-        let named = |name: &str| ListRequest { stale: false, name: name.to_owned() };
+        let named = |name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false };
         let (volume, object, sdc) = (SUBJECT.to_owned(), format!("volume {SUBJECT}"), CLIENT.to_owned());
         match self {
             Self::ShowVolume => _ = mdm_read!(admin, Admin.list_volumes(named(SUBJECT)))?,

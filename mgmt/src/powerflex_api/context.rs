@@ -92,7 +92,7 @@ impl RequestContext {
     }
 
     pub(super) async fn volume_named(&self, name: String) -> Result<pb::Volume> {
-        let found = match mdm_read!(self.caller, Admin.list_volumes(ListRequest { stale: false, name })) {
+        let found = match mdm_read!(self.caller, Admin.list_volumes(ListRequest { stale: false, name, brief: false })) {
             Err(error) if error.reason() == Some(Reason::NotFound) => None,
             other => other?.volumes.pop(),
         };

@@ -79,7 +79,7 @@ impl Collection {
                 table
             }
             Self::Snapshots => {
-                let request = ListRequest { stale: false, name: name.to_owned() };
+                let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
                 let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes;
                 snapshot_table(volumes.iter().filter(|volume| volume.snapshot_of != 0).map(snapshot_row).collect())
             }

@@ -66,7 +66,7 @@ pub(super) async fn find_object(
     viewer: &Viewer,
 ) -> Result<Option<(Object, u64)>, MdmError> {
     if noun == "volume" {
-        let request = ListRequest { stale: false, name: name.to_owned() };
+        let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
         let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes;
         let volume = volumes.iter().find(|volume| volume.name == name);
         return Ok(volume.map(|volume| (Object::Volume(volume.id), volume.created_at_ms)));

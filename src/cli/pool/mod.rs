@@ -13,10 +13,10 @@ mod thresholds;
 
 use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write, pool::parse_compression};
-use pflex_common::display::safety_warnings;
+use pflex_common::display::{format_ms, safety_warnings, size::format_size};
 use pflex_proto::pb::{
-    Compression, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RenameKind, SetCompressionRequest,
-    SetMinInSyncRequest, WritePolicy,
+    Compression, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RebuildEstimate, RenameKind,
+    SetCompressionRequest, SetMinInSyncRequest, WritePolicy,
 };
 
 use super::{
@@ -264,6 +264,14 @@ fn record(row: &PoolRow, domains: &Names) -> Record {
         .detail("min_in_sync", "MIN IN SYNC", pool.min_in_sync.max(1))
         .detail("pgs_below_min_in_sync", "PGS BELOW MIN", row.pgs_below_min_in_sync)
         .detail("pg_mode", "PG MODE", if row.automatic_pgs { "automatic" } else { "fixed" })
+        .detail("rebuild_partners", "REBUILD PARTNERS", row.rebuild_estimate.map(|it| it.partners))
+        .detail("rebuild_seconds", "REBUILD TIME", row.rebuild_estimate.map(rebuild_time))
+}
+
+fn rebuild_time(estimate: RebuildEstimate) -> Value {
+    let time = format_ms(estimate.seconds.saturating_mul(1_000));
+    let rate = format_size(estimate.bytes_per_second);
+    Value::Labelled(Box::new(estimate.seconds.into()), format!("{time} for one device, at {rate}/s from each partner"))
 }
 
 #[cfg(test)]

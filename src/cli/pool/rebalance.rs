@@ -116,6 +116,11 @@ fn summary(plan: &PlanRebalanceReply, devices: &Names) -> Vec<String> {
             percent(plan.imbalance_after_permille)
         ),
     ];
+    if plan.moves.len() > plan.least as usize {
+        lines.push(
+            "moves beyond the minimum keep replicas apart, or let more devices take part in a rebuild".to_owned(),
+        );
+    }
     if !plan.out_of_service_device_ids.is_empty() {
         let names: Vec<String> = plan.out_of_service_device_ids.iter().map(|id| devices.name_of(*id)).collect();
         lines.push(format!("the plan excludes devices that are down: {}", names.join(", ")));

@@ -25,7 +25,8 @@ impl Names {
     }
 
     pub(crate) async fn pools(session: &Session, freshness: Freshness) -> Result<Self, Failure> {
-        let reply = mdm_read!(session, "list pools", freshness, Admin.list_pools(list_all(freshness)))?;
+        let request = ListRequest { brief: true, ..list_all(freshness) };
+        let reply = mdm_read!(session, "list pools", freshness, Admin.list_pools(request))?;
         Ok(Self(reply.pools.into_iter().filter_map(|row| row.pool).map(|pool| (pool.id, pool.name)).collect()))
     }
 
@@ -62,12 +63,12 @@ impl Names {
 
 /// An MDM list request for all objects of one kind, such as all pools.
 pub(crate) fn list_all(freshness: Freshness) -> ListRequest {
-    ListRequest { stale: freshness.is_stale(), name: String::new() }
+    ListRequest { stale: freshness.is_stale(), name: String::new(), brief: false }
 }
 
 /// A request for one object; the MDM answers NOT_FOUND if the name is unknown.
 pub(crate) fn list_named(freshness: Freshness, name: &str) -> ListRequest {
-    ListRequest { stale: freshness.is_stale(), name: name.to_owned() }
+    ListRequest { stale: freshness.is_stale(), name: name.to_owned(), brief: false }
 }
 
 /// Whether an MDM list request asks for a linearizable read or accepts a stale one.

@@ -9,7 +9,8 @@ use crate::mdm_client::{Freshness, Session};
 /// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
 pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
     // A follower may not have the change yet.
-    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(ListRequest::default()));
+    let request = ListRequest { brief: true, ..ListRequest::default() };
+    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request));
     let Ok(reply) = pools else { return };
     let is_volume_pool = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
     if let Some(words) = reply.pools.iter().find(is_volume_pool).and_then(safety_warnings::overcommitted) {

@@ -46,7 +46,8 @@ pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, tr
 
 /// Catches a mistyped pool before the disk is formatted.
 async fn check_pool(session: &Session, server: &str, pool: &str) -> Result<(), Failure> {
-    let (named, fresh) = (|name: &str| ListRequest { stale: false, name: name.to_owned() }, Freshness::Linearizable);
+    let (named, fresh) =
+        (|name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false }, Freshness::Linearizable);
     let pools = mdm_read!(session, &format!("find pool {pool}"), fresh, Admin.list_pools(named(pool)))?.pools;
     let servers = mdm_read!(session, &format!("find server {server}"), fresh, Admin.list_sds(named(server)))?.sds;
     let domain = servers.into_iter().find_map(|row| row.sds).map(|sds| sds.domain_id);

@@ -124,7 +124,7 @@ impl Removal {
 
     /// The server's devices in the cluster.
     async fn devices(&self) -> Result<Vec<Device>, Failure> {
-        let request = ListRequest { stale: false, name: self.server.file.name.clone() };
+        let request = ListRequest { stale: false, name: self.server.file.name.clone(), brief: false };
         let reply = mdm_read!(self.session, "list devices", Freshness::Linearizable, Admin.list_sds(request))?;
         Ok(reply.sds.into_iter().flat_map(|row| row.devices).collect())
     }

@@ -23,7 +23,7 @@ const CHUNKS: u64 = 32;
 
 pub(super) async fn recorded_deadline(cluster: &Cluster, volume: &str) -> Option<u64> {
     let admin = cluster.admin();
-    let request = pb::ListRequest { stale: false, name: volume.to_owned() };
+    let request = pb::ListRequest { stale: false, name: volume.to_owned(), brief: false };
     let volume = mdm_read!(admin, Admin.list_volumes(request)).unwrap().volumes.remove(0);
     let old = admin.attributes(pb::EntityKind::Volume, volume.id).await.unwrap().csi_fence;
     volume.revocations.first().map(|it| it.until_log_ms).or_else(|| old?.parse().ok())

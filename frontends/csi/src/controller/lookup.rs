@@ -48,7 +48,7 @@ impl Cluster {
 
     /// Returns the volume or snapshot with this name or `id:N`.
     pub(super) async fn find_by_name(&self, name: String) -> Result<Option<Volume>, Status> {
-        let reply = mdm_read!(self.mdm, Admin.list_volumes(ListRequest { stale: false, name }));
+        let reply = mdm_read!(self.mdm, Admin.list_volumes(ListRequest { stale: false, name, brief: false }));
         Ok(if_found(reply)?.and_then(|mut reply| reply.volumes.pop()))
     }
 
@@ -102,7 +102,7 @@ impl Cluster {
 
     /// Like [`Self::client`], with the client's status and counters.
     pub(super) async fn client_row(&self, name: String) -> Result<Option<SdcRow>, Status> {
-        let reply = mdm_read!(self.mdm, Admin.list_sdcs(ListRequest { stale: false, name }));
+        let reply = mdm_read!(self.mdm, Admin.list_sdcs(ListRequest { stale: false, name, brief: false }));
         Ok(if_found(reply)?.and_then(|mut reply| reply.sdcs.pop()))
     }
 

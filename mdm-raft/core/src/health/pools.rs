@@ -34,7 +34,7 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
         let finding = Finding::critical(Code::PgFrozen, Noun::Pg.named(format!("{}.{index}", pool.id)), cause);
         found.push(Finding { revision: Some(freeze.at), ..finding.with_remedy("cancel with `pflex pg unfreeze`") });
     }
-    found.extend(too_few_pgs(state, pool, object));
+    found.extend(too_few_pgs(state, pool, object).or_else(|| too_many_devices(state, pool, object)));
     found.extend(stuck_rebuild(seen, pool, object));
     found.extend(scrub(state, pool, object));
     match pool.erasure {
@@ -123,6 +123,20 @@ fn too_few_pgs(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     };
     let cause = format!("its {} placement groups {effect}, and {why}", pool.pg_count);
     Some(Finding::notice(Code::TooFewPgs, object, cause).with_remedy(remedy))
+}
+
+fn too_many_devices(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
+    let largest = pg_count::largest_useful_pool(pool).filter(|_| pool.pg_count == pool.max_pg_count())?;
+    let devices = pg_count::usable_devices(state, pool).count();
+    (devices > largest).then(|| {
+        let cause = format!(
+            "it has {devices} devices and the most placement groups that a pool can have, so only about {} others \
+             rebuild a device",
+            pg_count::pairings(pool) / devices
+        );
+        let remedy = format!("put the devices beyond {largest} into another pool");
+        Finding::notice(Code::PoolTooLarge, object, cause).with_remedy(remedy)
+    })
 }
 
 /// Drains and rebalances are requested by an operator, and may wait for any time.

@@ -7,12 +7,16 @@
 //!
 //! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an
 //! existing placement), `bulk_moves` (their fast first pass in large pools), `rebalance_preview` (those moves with
-//! statistics), `rebuild_targets` (targets for lost replicas only), `primary_balance` (choice of primaries),
-//! `primary_reachability` (moving primaries off devices that clients cannot reach).
+//! statistics), `partners` (swaps that spread a rebuild), `rebuild_targets` (targets for lost replicas only),
+//! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
+//! reach).
 
 mod bulk_moves;
 #[cfg(test)]
 mod growth_tests;
+mod partners;
+#[cfg(test)]
+mod partners_tests;
 mod primary_balance;
 mod primary_reachability;
 mod quota;
@@ -28,6 +32,7 @@ use std::collections::BTreeMap;
 
 use pflex_proto::ids::{ByteCount, DeviceId, FaultSetId, PoolId, SdsId};
 
+pub use partners::{Swap, Swaps, WANTED_PARTNERS, swaps};
 pub use primary_balance::{balance_primaries, evacuate_primaries};
 pub use primary_reachability::{UnreachableCount, UnreachableCounts, reachable_primaries};
 pub use rebalance::{Move, rebalance};
@@ -120,6 +125,15 @@ pub fn spread_positions(lists: &mut [ReplicaSet]) {
         primary_balance::spread_primaries(&mut tails);
         lists.iter_mut().zip(tails).for_each(|(list, tail)| list.extend(tail));
     }
+}
+
+/// Returns the replica sets as they are after `moves`.
+pub fn after_moves(replica_sets: &[ReplicaSet], moves: &[Move]) -> Vec<ReplicaSet> {
+    let mut after = replica_sets.to_vec();
+    for step in moves {
+        after[step.pg].iter_mut().filter(|device| **device == step.from).for_each(|device| *device = step.to);
+    }
+    after
 }
 
 /// Returns the number of distinct fault domains among `candidates`.

@@ -5,7 +5,8 @@
 //! priority: only fully redundant placement groups (PGs) move, and a pool is rebalanced only while no PG is degraded,
 //! no server is in maintenance, and every device has been up for a while. A drain takes priority over a rebalance. Only
 //! a few PGs move at a time (`rebalance.groups_per_device`), to leave bandwidth for clients. Replicas that share a
-//! fault domain, because a disk was moved, go before both.
+//! fault domain, because a disk was moved, go before both. Once the loads are even, a rebalance swaps replicas to give
+//! each device more partners.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -189,8 +190,26 @@ impl MoveInputs {
         // Full devices stay in the plan so that they keep their replicas; only moves to them are dropped.
         let mut all = plan.map(|plan| plan.moves).unwrap_or_default();
         all.retain(|step| !self.out_of_space.contains(&step.to));
-        let (total, is_balanced) = (all.len(), all.is_empty());
-        let moves = self.within_resync_limits(all);
+        let may_swap = all.is_empty();
+        // The comparison of an upgraded pool holds back all PGs, and may take days.
+        if may_swap && self.planned.is_none() && !self.can_move.contains(&true) {
+            return (None, false);
+        }
+        let after = placement::after_moves(&self.replica_sets, &all);
+        let mut resyncs = self.resync_counts.clone();
+        let mut room = MAX_MOVES / 2;
+        let mut swaps = placement::swaps(&after, &self.candidates, |swap| {
+            let starts = may_swap && room > 0 && self.has_space_for(swap) && self.admit(&mut resyncs, swap);
+            room -= usize::from(starts);
+            starts
+        });
+        swaps.planned.retain(|swap| self.has_space_for(swap));
+        // A swap that helps only after one without space never starts, and must not keep the rebalance open.
+        let is_idle = self.resync_counts.is_empty() && self.can_move.iter().all(|can_move| *can_move);
+        let swapped = if may_swap && is_idle && swaps.started.is_empty() { 0 } else { 2 * swaps.planned.len() };
+        let total = all.len() + swapped;
+        let is_balanced = total == 0;
+        let moves = if may_swap { swaps.started.concat() } else { self.within_resync_limits(all) };
         let left = u32::try_from(total - moves.len()).unwrap_or(u32::MAX);
         // A command without moves tells the open rebalance job that no moves remain.
         let is_finished = is_balanced && self.planned.is_some_and(|planned| planned > 0);
@@ -207,20 +226,29 @@ impl MoveInputs {
         let mut started = Vec::new();
         let mut pgs = BTreeSet::new();
         for step in moves {
-            let Some(primary) = self.pgs[step.pg].2 else { continue };
-            let free = |device| resyncs.get(&device).copied().unwrap_or(0) < self.max_resyncs;
-            if started.len() < MAX_MOVES
-                && self.can_move[step.pg]
-                && free(primary)
-                && free(step.to)
-                && pgs.insert(step.pg)
-            {
-                *resyncs.entry(primary).or_default() += 1;
-                *resyncs.entry(step.to).or_default() += 1;
+            if started.len() < MAX_MOVES && !pgs.contains(&step.pg) && self.admit(&mut resyncs, &[step]) {
+                pgs.insert(step.pg);
                 started.push(step);
             }
         }
         started
+    }
+
+    /// Returns whether all of these moves can start now, and if so counts their resyncs. A swap may exceed a device's
+    /// limit by one, because its two moves often have a device in common.
+    fn admit(&self, resyncs: &mut BTreeMap<DeviceId, u32>, moves: &[placement::Move]) -> bool {
+        let ends = |step: &placement::Move| Some([self.pgs[step.pg].2.filter(|_| self.can_move[step.pg])?, step.to]);
+        let Some(devices) = moves.iter().map(ends).collect::<Option<Vec<_>>>() else { return false };
+        let is_free = |device| resyncs.get(device).copied().unwrap_or(0) < self.max_resyncs;
+        let is_admitted = devices.iter().flatten().all(is_free);
+        if is_admitted {
+            devices.into_iter().flatten().for_each(|device| *resyncs.entry(device).or_default() += 1);
+        }
+        is_admitted
+    }
+
+    fn has_space_for(&self, swap: &placement::Swap) -> bool {
+        swap.iter().all(|step| !self.out_of_space.contains(&step.to))
     }
 
     fn message(&self, kind: proto::MoveKind, moves: &[placement::Move], left: u32) -> Option<Body> {

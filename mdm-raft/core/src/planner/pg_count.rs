@@ -9,6 +9,7 @@ use pflex_proto::ids::LogTime;
 use super::primary_balance::BalancerState;
 use crate::{
     command::{Body, proto},
+    placement::WANTED_PARTNERS,
     state::{
         State,
         limits::MAX_PGS_PER_POOL,
@@ -98,6 +99,16 @@ pub(crate) fn obstacle(state: &State, pool: &Pool) -> Option<(&'static str, Stri
 pub(crate) fn is_too_low(pool: &Pool, devices: usize) -> bool {
     let least = if devices <= SMALL_POOL_DEVICES { 1 } else { REPLICAS_PER_DEVICE / 2 };
     pool.pg_count < pool.max_pg_count() && pool.pg_count as usize * pool.width() < devices * least
+}
+
+/// Returns the most devices that can each have [`WANTED_PARTNERS`] with the pool's PGs; `None` with one copy.
+pub(crate) fn largest_useful_pool(pool: &Pool) -> Option<usize> {
+    Some(pairings(pool) / WANTED_PARTNERS).filter(|devices| *devices > 0)
+}
+
+/// Returns the most partners that the pool's PGs can give to all its devices together.
+pub(crate) fn pairings(pool: &Pool) -> usize {
+    pool.pg_count as usize * pool.width() * pool.width().saturating_sub(1)
 }
 
 /// Returns the pool's devices that can hold replicas.

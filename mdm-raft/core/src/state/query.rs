@@ -361,7 +361,7 @@ impl State {
 
     /// Returns a pool's capacity and provisioned bytes without PG counts. The cost does not depend on the number of
     /// volumes.
-    pub(super) fn space_of(&self, pool: &Pool) -> PoolUsage {
+    pub fn space_of(&self, pool: &Pool) -> PoolUsage {
         let sum = |sums: &BTreeMap<PoolId, u64>| sums.get(&pool.id).copied().unwrap_or_default();
         PoolUsage {
             capacity: ByteCount(pool.data_bytes(sum(&self.totals.capacity))),

@@ -31,7 +31,7 @@ impl Topology for Api {
     }
 
     async fn list_fault_sets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListFaultSetsReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let (_, rows) = self
             .read(stale, |state| {
                 match (name.as_str(), state.fault_set_by_name(&state.resolve(pb::EntityKind::FaultSet, &name))) {
@@ -254,7 +254,11 @@ impl RebalanceInputs {
     }
 
     fn plan(&self) -> Option<Plan> {
-        placement::plan(&self.replica_sets, self.copies, &self.candidates)
+        let mut plan = placement::plan(&self.replica_sets, self.copies, &self.candidates)?;
+        let after = placement::after_moves(&self.replica_sets, &plan.moves);
+        plan.moves.extend(placement::swaps(&after, &self.candidates, |_| false).planned.concat());
+        plan.moves.sort_by_key(|step| step.pg);
+        Some(plan)
     }
 }
 

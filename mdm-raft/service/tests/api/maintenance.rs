@@ -26,7 +26,7 @@ async fn maintain(cluster: &Cluster, sds: &str, enter: bool) -> Result<(), MdmEr
 }
 
 async fn listed(cluster: &Cluster, name: &str) -> Sds {
-    let message = ListRequest { name: name.to_owned(), stale: false };
+    let message = ListRequest { name: name.to_owned(), stale: false, brief: false };
     let query = cluster.client.read(TIMEOUT, |connection| {
         let message = message.clone();
         async move { AdminClient::new(connection).list_sds(message).await }

@@ -63,7 +63,9 @@ async fn fault_sets_names_and_devices_are_changed_or_refused() {
     assert_eq!(created.await.unwrap().name, "rack");
     rename(&cluster, RenameKind::FaultSet, "rack", "rack1").await.unwrap();
     let listed = cluster.client.read(TIMEOUT, |connection| async move {
-        TopologyClient::new(connection).list_fault_sets(ListRequest { name: "rack1".into(), stale: false }).await
+        TopologyClient::new(connection)
+            .list_fault_sets(ListRequest { name: "rack1".into(), stale: false, brief: false })
+            .await
     });
     assert_eq!(listed.await.unwrap().fault_sets.len(), 1);
     rename(&cluster, RenameKind::Domain, "d", "e").await.unwrap();

@@ -170,7 +170,7 @@ async fn request(Call { caller, params, .. }: Call<'_>) -> Result<(MapVolumeIfRe
 }
 
 pub(super) async fn find_client(caller: &Caller, name: &str) -> Result<Sdc, ActionError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let sdc = mdm_read!(caller, Admin.list_sdcs(request))?.sdcs.pop().and_then(|row| row.sdc);
     sdc.ok_or_else(|| ActionError::InvalidValue(format!("client {name} does not exist")))
 }

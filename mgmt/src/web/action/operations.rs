@@ -165,7 +165,7 @@ fn is_paused(pools: &[PoolRow], name: &str) -> bool {
 }
 
 async fn if_paused_is(subject: &Subject<'_>, paused: bool) -> Result<Prefill, ActionError> {
-    let request = ListRequest { stale: false, name: subject.name.to_owned() };
+    let request = ListRequest { stale: false, name: subject.name.to_owned(), brief: false };
     let pools = mdm_read!(subject.viewer.caller, Admin.list_pools(request))?.pools;
     Ok(Prefill::offered_if(is_paused(&pools, subject.name) == paused))
 }

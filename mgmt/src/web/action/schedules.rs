@@ -201,7 +201,7 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 pub(super) async fn find_schedule(caller: &Caller, name: &str) -> Result<Schedule, ActionError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     Ok(mdm_read!(caller, Snapshots.list_schedules(request))?.schedules.pop().unwrap_or_default())
 }
 

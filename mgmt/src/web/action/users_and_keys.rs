@@ -125,7 +125,7 @@ async fn dependants(call: Call<'_>, change: UserChange) -> Option<String> {
 pub(super) async fn project(Call { caller, params, .. }: Call<'_>) -> Result<String, ActionError> {
     let name = params.raw("project").trim().to_owned();
     if !name.is_empty() {
-        let found = mdm_read!(caller, Projects.list(ListRequest { stale: false, name: name.clone() }));
+        let found = mdm_read!(caller, Projects.list(ListRequest { stale: false, name: name.clone(), brief: false }));
         found.map_err(|error| ActionError::from(error).at_if(Code::NotFound, "project"))?;
     }
     Ok(name)

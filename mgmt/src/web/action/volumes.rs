@@ -192,14 +192,15 @@ async fn undelete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
 }
 
 pub(super) async fn find_volume(caller: &Caller, name: &str) -> Result<Volume, ActionError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let volume = mdm_read!(caller, Admin.list_volumes(request))?.volumes.pop();
     volume.ok_or_else(|| ActionError::InvalidValue(format!("volume {name} does not exist")))
 }
 
 /// Warns if the volume's pool is overcommitted. The action has succeeded, so a failed lookup only omits the warning.
 pub(super) async fn overcommit_warning(caller: &Caller, volume: &Volume) -> Option<String> {
-    let pools = mdm_read!(caller, Admin.list_pools(ListRequest::default())).ok()?.pools;
+    let request = ListRequest { brief: true, ..ListRequest::default() };
+    let pools = mdm_read!(caller, Admin.list_pools(request)).ok()?.pools;
     let row = pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id))?;
     safety_warnings::overcommitted(row)
 }

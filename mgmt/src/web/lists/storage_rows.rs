@@ -81,6 +81,8 @@ rows! {
         "stored_bytes", "Stored": IF_KNOWN = bytes(|space| space.stored_bytes),
         "overhead", "Overhead": TEXT =
             space.and_then(CodedSpace::overhead).map(|overhead| format!("{overhead:.2}")).unwrap_or_default(),
+        "rebuild_partners", "Rebuild partners": IF_KNOWN = row.rebuild_estimate.map(|it| Integer::from(it.partners)),
+        "rebuild_ms", "Rebuild time": IF_KNOWN = row.rebuild_estimate.map(|it| Integer::Millis(it.seconds * 1_000)),
     }
 
     pub(super) SERVER_COLUMNS, fn server(row: &SdsRow, sds: &Sds, context: &RowContext<'_>) {

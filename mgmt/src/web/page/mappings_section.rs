@@ -34,7 +34,7 @@ pub(crate) async fn section(
 ) -> Option<Result<Markup, MdmError>> {
     let (title, scope, own_column, volumes) = match list {
         List::Volumes => {
-            let request = ListRequest { stale: false, name: name.to_owned() };
+            let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
             let volumes = mdm_read!(viewer.caller, Admin.list_volumes(request)).map(|reply| reply.volumes);
             ("Mapped to clients", Scope::Volumes, "volume", volumes)
         }

@@ -109,7 +109,7 @@ struct VolumeSections {
 }
 
 async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Result<Option<VolumeSections>, MdmError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let Some(volume) = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes.pop() else {
         return Ok(None);
     };

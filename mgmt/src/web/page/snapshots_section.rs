@@ -105,7 +105,7 @@ async fn members(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result
 
 /// Returns the schedules of `volume`'s tree.
 async fn schedules(volume: &Volume, viewer: &Viewer) -> Result<Vec<Schedule>, MdmError> {
-    let request = ListRequest { stale: false, name: volume.name.clone() };
+    let request = ListRequest { stale: false, name: volume.name.clone(), brief: false };
     Ok(mdm_read!(viewer.caller, Snapshots.list_schedules_of_tree(request))?.schedules)
 }
 

@@ -8,6 +8,7 @@
 //! A coded pool's CAPACITY also excludes the parity and the working space. `coded_pool` has its other figures.
 
 use std::{
+    cell::LazyCell,
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
@@ -58,11 +59,11 @@ pub struct PoolHeadroom {
     pub writable: ByteCount,
 }
 
-/// The placement groups of one device, by index.
+/// The indexes of one device's placement groups, in ascending order.
 #[derive(Debug, Default)]
 struct Load {
-    assigned: BTreeSet<u32>,
-    in_sync: BTreeSet<u32>,
+    assigned: Vec<u32>,
+    in_sync: Vec<u32>,
 }
 
 /// A device in service that has replicas and has reported its space.
@@ -114,8 +115,8 @@ impl feature::Capacity {
 
     /// Returns a pool's capacity. A device that is down or draining counts until its replicas are assigned elsewhere,
     /// so a restart of a server does not change it.
-    pub(super) fn capacity_of(&self, pool: &Pool) -> ByteCount {
-        let assigned: BTreeSet<DeviceId> = self.pgs_of(pool.id).flat_map(Pg::final_replicas).collect();
+    pub fn capacity_of(&self, pool: &Pool) -> ByteCount {
+        let assigned = LazyCell::new(|| BTreeSet::from_iter(self.pgs_of(pool.id).flat_map(Pg::final_replicas)));
         self.capacity_on(pool, |device| device.alive && device.draining.is_none() || assigned.contains(&device.id))
     }
 
@@ -145,10 +146,10 @@ impl feature::Capacity {
         let mut loads: BTreeMap<DeviceId, Load> = BTreeMap::new();
         for pg in self.pgs_of(pool.id) {
             for device in &pg.replicas {
-                loads.entry(*device).or_default().assigned.insert(pg.id.index.get());
+                loads.entry(*device).or_default().assigned.push(pg.id.index.get());
             }
             for member in &pg.config.in_sync {
-                loads.entry(member.device).or_default().in_sync.insert(pg.id.index.get());
+                loads.entry(member.device).or_default().in_sync.push(pg.id.index.get());
             }
         }
         loads

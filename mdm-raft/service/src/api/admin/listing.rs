@@ -10,7 +10,7 @@ use pflex_mdm_core::{
     },
 };
 use pflex_proto::{
-    ids::{DeviceId, SdsId},
+    ids::{ByteCount, DeviceId, SdsId},
     pb::{self, EntityKind, ListRequest},
 };
 use tonic::Status;
@@ -50,15 +50,19 @@ impl Api {
 
     pub(super) async fn pool_rows(&self, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
         let name = request.name;
-        let (device_reports, disks) = (self.device_reports(), self.liveness().faults());
+        let reports = (!request.brief).then(|| (self.device_reports(), self.liveness().faults()));
         let scope = Caller::sight();
         let row = |state: &State, pool: &Pool| {
-            let devices_to_follow = self.liveness().devices_pending_split(state, pool);
-            sight::pool(
-                state,
-                &scope,
-                pb::PoolRow { devices_to_follow, ..pool_row(state, pool, &device_reports, &disks) },
-            )
+            let Some((device_reports, disks)) = &reports else {
+                return sight::pool(state, &scope, brief_pool_row(state, pool));
+            };
+            let mut row = pool_row(state, pool, device_reports, disks);
+            row.devices_to_follow = self.liveness().devices_pending_split(state, pool);
+            // Lists are polled, and the estimate visits each pair of replicas.
+            if !name.is_empty() {
+                row.rebuild_estimate = rebuild_estimate(state, pool, ByteCount(row.used_bytes));
+            }
+            sight::pool(state, &scope, row)
         };
         let (_, rows) = self
             .read_copy(request.stale, |state| {
@@ -171,7 +175,28 @@ fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &
         filling_percent: thresholds.filling,
         nearly_full_percent: thresholds.nearly_full,
         coding: state.capacity().coding_status(pool, device_reports),
+        rebuild_estimate: None,
     }
+}
+
+fn brief_pool_row(state: &State, pool: &Pool) -> pb::PoolRow {
+    let usage = state.space_of(pool);
+    pb::PoolRow {
+        pool: Some(convert::pool(pool)),
+        capacity_bytes: state.capacity().capacity_of(pool).get(),
+        provisioned_bytes: usage.provisioned.get(),
+        provision_limit_bytes: usage.limit().get(),
+        ..pb::PoolRow::default()
+    }
+}
+
+fn rebuild_estimate(state: &State, pool: &Pool, used: ByteCount) -> Option<pb::RebuildEstimate> {
+    let estimate = state.rebuild().estimate(pool, used)?;
+    Some(pb::RebuildEstimate {
+        partners: estimate.partners,
+        seconds: estimate.time.as_secs(),
+        bytes_per_second: estimate.rate,
+    })
 }
 
 /// Converts a pool's scrub status. For a running scrub, adds the progress that the devices report.

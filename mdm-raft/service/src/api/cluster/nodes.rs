@@ -24,7 +24,7 @@ use crate::api::{Api, convert, error};
 #[tonic::async_trait]
 impl Nodes for Api {
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListNodesReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         self.read(stale, |_| ()).await?;
         let quorum = self.members().probed_quorum().await;
         self.read_local_copy(|state| {

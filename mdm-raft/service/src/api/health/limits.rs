@@ -138,7 +138,7 @@ fn measure(state: &State, only_near: bool) -> Vec<Limit> {
     let largest = state.largest_volume().map(|volume| (Noun::Volume.named(&volume.name), volume.size.get()));
     limits.push(fullest("bytes of one volume", max::MAX_VOLUME_BYTES, largest));
     limits.extend(state.all_pools().map(|pool| {
-        let usage = state.usage_of(pool);
+        let usage = state.space_of(pool);
         Limit {
             name: "bytes of a pool's volumes".to_owned(),
             used: usage.provisioned.get(),

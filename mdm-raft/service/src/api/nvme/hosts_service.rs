@@ -68,7 +68,7 @@ impl Hosts for Api {
     }
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListHostsReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| {
             let (mut hosts, scope) = (self.host_rows(state, &state.resolve(EntityKind::Sdc, &name)), Caller::sight());
             hosts.retain(|host| scope.entity(state, EntityKind::Sdc, &host.name).is_some());
@@ -118,7 +118,7 @@ impl Hosts for Api {
     }
 
     async fn list_gateways(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListGatewaysReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let mut gateways = self.read_reported(stale, |state| self.gateway_rows(state)).await?;
         let client = self.client_name(&name);
         gateways.retain(|row| name.is_empty() || row.client == client);

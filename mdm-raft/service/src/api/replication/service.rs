@@ -77,7 +77,7 @@ impl Replications for Api {
     }
 
     async fn list_peers(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListPeersReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let (_, rows) = self.read(stale, |state| self.peer_rows(state)).await?;
         Ok(Response::new(pb::ListPeersReply { peers: select("peer", &name, rows, |row| &row.name)? }))
     }
@@ -105,7 +105,7 @@ impl Replications for Api {
     }
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListReplicationsReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         // Replications belong to the whole cluster. A project gets no refusal, because `volume show` looks for them.
         let list = |state: &State| if Caller::sight().is_project() { Vec::new() } else { self.replication_rows(state) };
         let (_, rows) = self.read(stale, list).await?;

@@ -132,7 +132,7 @@ impl Snapshots for Api {
     }
 
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let scope = Caller::sight();
         let list = |state: &State| match name.as_str() {
             "" => {
@@ -148,7 +148,7 @@ impl Snapshots for Api {
     }
 
     async fn list_schedules_of_tree(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListSchedulesReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| Some(self.schedule_rows_of_tree(state, Caller::sight().volume(state, &name)?));
         let schedules = self.read(stale, list).await?.1.ok_or_else(|| error::not_found("volume", &name))?;
         Ok(Response::new(pb::ListSchedulesReply { schedules }))

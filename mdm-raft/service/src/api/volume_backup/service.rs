@@ -60,7 +60,7 @@ impl Backups for Api {
     }
 
     async fn list_targets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupTargetsReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let (_, mut targets) = self.read_copy(stale, |state| self.backup_target_rows(state)).await?;
         targets.retain(|target| name.is_empty() || target.name == name);
         if Caller::sight().is_project() {
@@ -196,7 +196,7 @@ impl Backups for Api {
     }
 
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupSchedulesReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| {
             let (name, rows) = (state.resolve(EntityKind::Schedule, &name), self.backup_schedule_rows(state));
             let scope = Caller::sight();
@@ -214,7 +214,7 @@ impl Backups for Api {
     }
 
     async fn list_newest(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListNewestBackupsReply> {
-        let pb::ListRequest { stale, name } = request.into_inner();
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| match (name.as_str(), state.entity(EntityKind::Volume, &name)) {
             ("", _) => self.newest_backup_rows(state, None),
             (_, Some(volume)) => self.newest_backup_rows(state, Some(volume.id.into())),

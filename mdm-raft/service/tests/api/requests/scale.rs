@@ -57,7 +57,7 @@ async fn calls_about_one_object_do_not_scan_the_others() {
         write!(SnapshotsClient.assign_schedule(assign.clone()));
     }
 
-    let named = |name: &str| ListRequest { stale: false, name: name.into() };
+    let named = |name: &str| ListRequest { stale: false, name: name.into(), brief: false };
     assert_eq!(read!(AdminClient.list_volumes(named("v1"))).volumes.len(), 1);
     assert_eq!(read!(AdminClient.list_sdcs(named("busy"))).sdcs[0].volumes as usize, VOLUMES);
     assert_eq!(read!(SnapshotsClient.list_schedules(named("s"))).schedules[0].volumes.len(), 2);

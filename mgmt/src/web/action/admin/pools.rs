@@ -179,7 +179,7 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 async fn fetch(caller: &Caller, name: &str) -> Result<PoolRow, ActionError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let mut pools = mdm_read!(caller, Admin.list_pools(request))?.pools;
     pools.pop().ok_or_else(|| ActionError::Precondition(format!("pool {name} does not exist")))
 }

@@ -62,7 +62,7 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 async fn present_limits(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let request = ListRequest { stale: false, name: subject.name.to_owned() };
+    let request = ListRequest { stale: false, name: subject.name.to_owned(), brief: false };
     let row = mdm_read!(subject.viewer.caller, Projects.list(request))?.projects.pop().unwrap_or_default();
     let project = row.project.unwrap_or_default();
     Ok(Prefill::default()

@@ -130,7 +130,7 @@ async fn remove_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 /// Offers the pools in the protection domain of the device's server, except the device's own.
 async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let (caller, own) = (&subject.viewer.caller, subject.cell("pool"));
-    let server = ListRequest { stale: false, name: subject.cell("server") };
+    let server = ListRequest { stale: false, name: subject.cell("server"), brief: false };
     let domain = mdm_read!(caller, Admin.list_sds(server))?.sds.pop().and_then(|row| Some(row.sds?.domain_id));
     let pools = mdm_read!(caller, Admin.list_pools(ListRequest::default()))?.pools;
     let pools = pools.into_iter().filter_map(|row| row.pool);

@@ -159,7 +159,7 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn find(caller: &Caller, name: &str) -> Result<BackupTarget, ActionError> {
-    let request = ListRequest { stale: false, name: name.to_owned() };
+    let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let target = mdm_read!(caller, Backups.list_targets(request))?.targets.pop();
     target.ok_or_else(|| ActionError::InvalidValue(format!("backup target {name} does not exist")))
 }

@@ -84,7 +84,7 @@ fn is_usable_standby(subject: &Subject<'_>) -> bool {
 
 /// Reads the action's replication for a confirmation. If that fails, the action itself reports why.
 pub(super) async fn find(Call { caller, params, .. }: Call<'_>) -> Option<Replication> {
-    let request = ListRequest { stale: false, name: params.text("replication").ok()? };
+    let request = ListRequest { stale: false, name: params.text("replication").ok()?, brief: false };
     mdm_read!(caller, Replications.list(request)).ok()?.replications.pop()
 }
 

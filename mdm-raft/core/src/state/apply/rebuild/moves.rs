@@ -170,7 +170,7 @@ impl feature::Rebuild {
             }
             Some(_) => {}
             None => {
-                let why = "some devices hold more than their share of the pool";
+                let why = "some devices hold more than their share of the pool, or have too few partners";
                 self.begin_rebalance(pool, left, context.moment(), why);
             }
         }

@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use pflex_proto::ids::{DeviceId, LogTime};
+use pflex_proto::ids::{ByteCount, DeviceId, LogTime};
 
 use crate::{
     command::{Answer, Body, Command, ErrorCode, compat, proto},
     planner::{moves::MoveInputs, pg_count, primary_balance::BalancerState, rebuild::RebuildInputs},
     state::{
-        model::Setting,
+        model::{JobKind, Setting},
         tests::{
             rebuild::{jobs::complete_all_resyncs, replica_moves::drain},
             snapshot::barrier::{begin, end, retry},
@@ -195,6 +195,49 @@ fn the_leader_evens_out_a_large_pool_a_few_moves_at_a_time() {
     assert!((1..=40).all(|n| (3..=4).contains(&world.state.rebuild().replicas_on(DeviceId(n)))));
 }
 
+fn add_server(world: &mut World, n: u8, disks: u8) {
+    let Body::RegisterComponent(mut server) = register_sds(n, n, 1) else { unreachable!() };
+    for disk in 1..disks {
+        let (uuid, path) = ([[n; 8], [200 + disk; 8]].concat(), format!("/dev/{n}-{disk}"));
+        server.devices.push(proto::OpenedDevice { uuid, path, ..opened(n, 1) });
+    }
+    world.ok(create_sds(&format!("s{n}")));
+    world.ok(Body::RegisterComponent(server));
+}
+
+#[test]
+fn the_rebalance_after_splits_gives_each_device_all_partners_and_so_shortens_its_rebuild() {
+    let mut world = World::with_sds(8);
+    world.ok(create_volume("v", GIB));
+    for count in [16, 32, 64] {
+        world.ok(split_pgs(count));
+    }
+    // Each of the 64 PGs takes a second.
+    let estimate = |world: &World| {
+        let estimate = world.state.rebuild().estimate(world.state.pool(POOL).unwrap(), ByteCount(64 * (200 << 20)));
+        estimate.map(|it| (it.partners, it.time.as_secs())).unwrap()
+    };
+    assert_eq!(estimate(&world), (2, 8));
+    assert!(settle(&mut world, &mut BalancerState::default()) > 0);
+    assert!(matches!(estimate(&world), (7, ..=4)), "{:?}", estimate(&world));
+    assert!((1..=8).all(|n| world.state.rebuild().replicas_on(DeviceId(n)) == 16));
+    assert!(world.state.rebuild().open_job(POOL, JobKind::Rebalance).is_none());
+}
+
+#[test]
+fn a_pool_that_has_outgrown_the_most_pgs_is_a_notice() {
+    let is_too_large = |world: &World| world.findings().iter().any(|text| text.contains("about 23 others rebuild"));
+    let mut world = automatic_with(5);
+    (6..=90).for_each(|n| add_server(&mut world, n, 16));
+    while let Some(split) = planned(&world).pop() {
+        world.ok(split);
+    }
+    assert_eq!(world.state.all_devices().count(), 1_365);
+    assert!(!is_too_large(&world));
+    add_server(&mut world, 91, 1);
+    assert!(is_too_large(&world), "{:?}", world.findings());
+}
+
 #[expect(clippy::disallowed_methods, reason = "the time is only printed")]
 fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
     let (began, result) = (Instant::now(), work());
@@ -206,15 +249,7 @@ fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
 #[ignore = "a measurement; run by `make bench-placement`"]
 fn the_leader_splits_and_plans_for_100_servers() {
     let mut world = automatic_with(3);
-    for n in 4..=100 {
-        let Body::RegisterComponent(mut server) = register_sds(n, n, 1) else { unreachable!() };
-        for disk in 1..8 {
-            let (uuid, path) = ([[n; 8], [200 + disk; 8]].concat(), format!("/dev/{n}-{disk}"));
-            server.devices.push(proto::OpenedDevice { uuid, path, ..opened(n, 1) });
-        }
-        world.ok(create_sds(&format!("s{n}")));
-        world.ok(Body::RegisterComponent(server));
-    }
+    (4..=100).for_each(|n| add_server(&mut world, n, 8));
     while let Some(split) = planned(&world).pop() {
         timed("split", || world.ok(split));
     }
