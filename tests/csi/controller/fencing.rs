@@ -64,6 +64,8 @@ async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_dr
     let (cluster, mode) = (Cluster::start(), Mode::SingleNodeWriter);
     cluster.expect(0, "sdc add sdc2");
     cluster.expect(0, "pool set-copies default 1 --yes --wait");
+    // The first terms may name only the server that is frozen below, and count until it has reported later ones.
+    io::wait_for_grace(&cluster);
     let driver = Driver::start(&cluster, 1);
     let (id, other) = (driver.volume("db").await, driver.volume("other").await);
     let all_labels: String = (0..16).map(|n| format!(" k{n}=v")).collect();
