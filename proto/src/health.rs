@@ -184,7 +184,7 @@ codes! {
     PgsUnassigned = "pgs-unassigned", "add servers or devices";
     /// A pool's count of placement groups leaves devices idle, or gives each too few replicas.
     TooFewPgs = "too-few-pgs", "run `pflex pool set-pgs POOL auto`";
-    /// A pool has so many devices that its placement groups let only a few of them rebuild one.
+    /// A pool is at the maximum PG count and has too few PGs per device, which slows rebuilds.
     PoolTooLarge = "pool-too-large", "put some devices into another pool";
     /// A forced promotion is in progress.
     PgFrozen = "pg-frozen", "finish it, or run `pflex pg unfreeze`";

@@ -327,7 +327,8 @@ impl List {
     /// Fetches all rows of this console list, or only the row of the object `name`. An unknown name yields the
     /// cluster's error.
     pub(crate) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
-        let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned(), brief: false });
+        let caller = &viewer.caller;
+        let list = ListRequest { stale: false, name: name.to_owned(), brief: false };
         let view = viewer.view(app);
         let poll = view.poll.clone().unwrap_or_default();
         let mut warning = None;

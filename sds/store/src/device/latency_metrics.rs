@@ -48,7 +48,8 @@ impl LatencyMeter {
         if !kind.is_foreground() {
             return done;
         }
-        let (meter, timer) = (Arc::clone(self), self.begin());
+        let meter = Arc::clone(self);
+        let timer = self.begin();
         Box::new(move |outcome| {
             meter.end(timer, kind, MonotonicTime::now());
             done(outcome);

@@ -106,7 +106,8 @@ impl OffsiteList {
     /// Fetches the list; `name` selects one object of a list that has detail pages.
     pub(super) async fn table(self, app: &App, viewer: &Viewer, name: &str) -> Result<Table, MdmError> {
         let name = if self.noun().is_some() { name } else { "" };
-        let (caller, list) = (&viewer.caller, ListRequest { stale: false, name: name.to_owned(), brief: false });
+        let caller = &viewer.caller;
+        let list = ListRequest { stale: false, name: name.to_owned(), brief: false };
         let rows = match self {
             Self::Backups => return backups(app, viewer, "").await,
             Self::Targets => {

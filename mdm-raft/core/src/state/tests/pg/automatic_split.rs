@@ -198,7 +198,8 @@ fn the_leader_evens_out_a_large_pool_a_few_moves_at_a_time() {
 fn add_server(world: &mut World, n: u8, disks: u8) {
     let Body::RegisterComponent(mut server) = register_sds(n, n, 1) else { unreachable!() };
     for disk in 1..disks {
-        let (uuid, path) = ([[n; 8], [200 + disk; 8]].concat(), format!("/dev/{n}-{disk}"));
+        let uuid = [[n; 8], [200 + disk; 8]].concat();
+        let path = format!("/dev/{n}-{disk}");
         server.devices.push(proto::OpenedDevice { uuid, path, ..opened(n, 1) });
     }
     world.ok(create_sds(&format!("s{n}")));
