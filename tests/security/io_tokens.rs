@@ -17,7 +17,7 @@ use crate::kit::{
     Cluster,
     byte_search::{encodings, in_files, in_memory},
     forger::Forger,
-    io::{block, disk, eventually, expect_block},
+    io::{block, disk, eventually, expect_block, number, wait_for_json},
     secrets::FakeServer,
 };
 
@@ -157,6 +157,21 @@ fn the_search_finds_every_encoding_across_read_boundaries() {
     }
     std::fs::write(&file, &secret[..31]).expect("the file is written");
     assert!(!in_files(dir.path(), &encodings(&secret)), "a partial secret does not match");
+}
+
+#[test]
+fn servers_report_the_last_token_usage_when_they_stop() {
+    let cluster = Cluster::start();
+    let mut disk = disk(&cluster);
+    disk.write(0, &block(1), false).expect("the client's IO succeeds");
+    (0..40).for_each(|_| expect_block(&mut disk, 0, 1));
+    for server in cluster.json("sds list -o json").as_array().expect("a list") {
+        let name = server["name"].as_str().expect("a name");
+        cluster.signal(name, rustix::process::Signal::TERM);
+        cluster.wait_until_dead(name);
+    }
+    let reads = |tokens: &Value| tokens.as_array().into_iter().flatten().map(|it| number(it, "reads")).sum::<u64>();
+    wait_for_json(&cluster, "token list", |tokens| reads(tokens) == 40);
 }
 
 /// The cluster's secret can sign any IO token, so a client gets only tokens, and keys derived from a single one

@@ -24,7 +24,7 @@ use pflex_proto::{
     rpc,
 };
 use tokio::{sync::mpsc, task::JoinSet};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
@@ -41,11 +41,7 @@ use super::{
     registration::{self, Registration},
     snapshot_barrier_relay,
 };
-use crate::{
-    publish_device_metrics,
-    store::OpenError,
-    worker::{DeviceHandle, Report},
-};
+use crate::{publish_device_metrics, store::OpenError, worker::DeviceHandle};
 
 /// Capacity of the queue of reports from the data threads to the MDM: enough for a configuration proposal from every PG
 /// of every device.
@@ -138,7 +134,9 @@ pub(super) async fn serve(
         true => watcher,
         false => map_catalog::CatalogWriter::new(&config.data_dir, id, (generation, registered)).spawn(watcher),
     };
-    let tasks = start_tasks(&server, &config, &watcher, ports.data, report_queue);
+    let tasks = start_tasks(&server, &config, &watcher, ports.data);
+    let reporting = tokio::spawn(mdm_reports::run(Arc::clone(&server), report_queue, watcher.clone()));
+    let reporting = AbortOnDropHandle::new(reporting);
     let map = watcher.clone();
     let device_adder = hot_add::HotAdd {
         server: &server,
@@ -171,11 +169,14 @@ pub(super) async fn serve(
             None
         }
     };
-    if shutdown.is_cancelled() && superseded.is_none() {
-        hand_over_pgs(&server).await;
-    }
+    let has_handed_over = shutdown.is_cancelled() && superseded.is_none() && hand_over_pgs(&server).await;
     drop(watching);
-    StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, grpc).await
+    let reason = StopReasons { reopen_reason, superseded }.shut_down(&server, &shutdown, tasks, grpc).await?;
+    if has_handed_over {
+        // The last report of token usage follows the end of the data threads.
+        drop(tokio::time::timeout(HANDOVER_TIMEOUT, reporting).await);
+    }
+    Ok(reason)
 }
 
 /// The listeners of the process, which are bound before anything else happens.
@@ -279,13 +280,7 @@ fn start_devices(
 }
 
 /// Starts the background tasks that run alongside the data threads.
-fn start_tasks(
-    server: &Arc<Server>,
-    config: &SdsConfig,
-    watcher: &map::Watcher,
-    data: Listener,
-    reports: mpsc::Receiver<Report>,
-) -> JoinSet<()> {
+fn start_tasks(server: &Arc<Server>, config: &SdsConfig, watcher: &map::Watcher, data: Listener) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     for device in server.devices().iter() {
         tasks.spawn(start_data_thread::feed_maps(Arc::clone(server), device.clone(), watcher.clone()));
@@ -299,17 +294,17 @@ fn start_tasks(
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(super::grace::run(Arc::clone(server), watcher.clone()));
     tasks.spawn(super::grace::rehearsal::run(Arc::clone(server), watcher.clone()));
-    tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server)));
+    tasks.spawn(snapshot_barrier_relay::run(Arc::clone(server), watcher.clone()));
     let (disk_sender, disks) = tokio::sync::watch::channel(devices::disk_health::Disks::new());
     tasks.spawn(devices::disk_health::run(Arc::clone(server), disk_sender));
     tasks.spawn(health_report_and_stats::report(Arc::clone(server), disks));
-    tasks.spawn(mdm_reports::run(Arc::clone(server), reports, watcher.clone()));
     tasks
 }
 
 /// Hands this server's PGs over to other servers before it stops, so that the stop is not counted as a failure and no
 /// client waits. An MDM leader that does not answer, or is too old to support this, detects the stop like any failure.
-async fn hand_over_pgs(server: &Server) {
+/// Returns whether the handover has finished.
+async fn hand_over_pgs(server: &Server) -> bool {
     server.stopping.cancel();
     let request = LeaveRequest { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
     let left = async {
@@ -320,7 +315,8 @@ async fn hand_over_pgs(server: &Server) {
         }
         Ok::<_, pflex_common::mdm::MdmError>(())
     };
-    match tokio::time::timeout(HANDOVER_TIMEOUT, left).await {
+    let outcome = tokio::time::timeout(HANDOVER_TIMEOUT, left).await;
+    match &outcome {
         Ok(Ok(())) => info!(sds = %server.name, "handed the placement groups over to other servers"),
         Ok(Err(error)) => {
             info!(
@@ -330,6 +326,7 @@ async fn hand_over_pgs(server: &Server) {
         }
         Err(_elapsed) => info!(sds = %server.name, "stopping before the handover to other servers has finished"),
     }
+    matches!(outcome, Ok(Ok(())))
 }
 
 /// Why the server stops serving, other than a requested shutdown or a cluster restore (`Server::restored`).

@@ -6,12 +6,16 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
-use pflex_common::mdm::Connection;
+use pflex_common::{map::Watcher, mdm::Connection};
 use pflex_proto::pb::{
     CutAnswer, CutOrder, CutStep, DeviceCensus, DeviceLayers, LayersHello, LayersReport, cuts_client::CutsClient,
     layers_order::Order, layers_report::Report,
 };
-use tokio::{sync::mpsc, task::JoinSet, time::timeout};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep_until, timeout},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
@@ -34,21 +38,21 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Keeps the snapshot barrier stream open to the current MDM leader until the task is aborted.
-pub(super) async fn run(server: Arc<Server>) {
+pub(super) async fn run(server: Arc<Server>, map: Watcher) {
     let mut leader = server.leader.subscribe();
     loop {
         let connection = leader.borrow_and_update().clone();
         tokio::select! {
             _ = leader.changed() => {}
-            () = stream_with_retry(&server, connection) => {}
+            () = stream_with_retry(&server, &map, connection) => {}
         }
     }
 }
 
-async fn stream_with_retry(server: &Server, leader: Option<Connection>) {
+async fn stream_with_retry(server: &Server, map: &Watcher, leader: Option<Connection>) {
     let Some(connection) = leader else { return std::future::pending().await };
     loop {
-        let ended = run_stream(server, connection.clone()).await;
+        let ended = run_stream(server, map, connection.clone()).await;
         tracing::debug!(
             ?ended,
             "the MDM's stream of snapshot barriers (write pauses for volume snapshots) ended; reconnecting"
@@ -57,7 +61,7 @@ async fn stream_with_retry(server: &Server, leader: Option<Connection>) {
     }
 }
 
-async fn run_stream(server: &Server, connection: Connection) -> Result<(), Status> {
+async fn run_stream(server: &Server, map: &Watcher, connection: Connection) -> Result<(), Status> {
     let (leader, reports) = mpsc::channel(MAX_REPORTS);
     let hello = LayersHello { sds_id: server.id.0, process_id: server.process.as_bytes().to_vec() };
     send_report(&leader, Report::Hello(hello)).await;
@@ -75,7 +79,7 @@ async fn run_stream(server: &Server, connection: Connection) -> Result<(), Statu
             }
             _ = poll.tick() => {
                 for device in server.devices().iter().filter(|device| reporting.insert(device.own)) {
-                    tasks.spawn(report(device, leader.clone()));
+                    tasks.spawn(report(device, map, leader.clone()));
                 }
             }
             Some(_) = tasks.join_next() => {}
@@ -129,11 +133,18 @@ async fn prepare(devices: Vec<DeviceHandle>, order: CutOrder, leader: mpsc::Send
 
 /// Reports a device's snapshot layer status and space usage to the MDM leader, again on each change, until the device
 /// is closed.
-fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Future<Output = ()> + use<> {
+fn report(
+    device: &DeviceHandle,
+    map: &Watcher,
+    leader: mpsc::Sender<LayersReport>,
+) -> impl Future<Output = ()> + use<> {
     let device_id = device.own.device.0;
     let (mut layers, mut usage) = (device.counters.layers.subscribe(), device.counters.usage.subscribe());
     layers.mark_changed();
     usage.mark_changed();
+    // All devices report to a new leader. At once, their counts would delay the heartbeats of a large cluster.
+    let spread = map.borrow().as_ref().map(|map| map.usage_spread(usage.borrow().volumes.len()));
+    let first_count_at = Instant::now() + spread.unwrap_or_default().mul_f64(rand::random());
     async move {
         loop {
             // Wait until the queue to the MDM leader is short: a space usage report can be large, and only the newest
@@ -141,9 +152,13 @@ fn report(device: &DeviceHandle, leader: mpsc::Sender<LayersReport>) -> impl Fut
             while leader.capacity() < MAX_REPORTS - MAX_BACKLOG {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            let counted = async {
+                sleep_until(first_count_at).await;
+                usage.changed().await
+            };
             let report = tokio::select! {
                 Ok(()) = layers.changed() => Report::Layers(DeviceLayers { device_id, ..layers.borrow().clone() }),
-                Ok(()) = usage.changed() => Report::Census(DeviceCensus { device_id, ..usage.borrow().clone() }),
+                Ok(()) = counted => Report::Census(DeviceCensus { device_id, ..usage.borrow().clone() }),
                 else => return,
             };
             send_report(&leader, report).await;

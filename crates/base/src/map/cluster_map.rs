@@ -1,6 +1,6 @@
 //! The cluster map and how updates are applied to it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pflex_proto::{
     ids::{
@@ -212,6 +212,20 @@ impl ClusterMap {
     /// Finds a volume in the cluster map by its name.
     pub fn volume_named(&self, name: &str) -> Option<&VolumeInfo> {
         self.volumes.named(name)
+    }
+
+    /// Returns the time over which all devices spread their usage counts, if each has data of this many volumes. The
+    /// leader then gets 200,000 figures a second.
+    pub fn usage_spread(&self, volumes_on_device: usize) -> Duration {
+        const FIGURES_PER_MESSAGE: usize = 20;
+        let figures = self.devices.len() * (FIGURES_PER_MESSAGE + volumes_on_device);
+        Duration::from_micros(5 * figures as u64)
+    }
+
+    /// Returns the pause between two usage counts of a device that has data of this many volumes.
+    pub fn usage_interval(&self, volumes_on_device: usize) -> Duration {
+        let for_device = Duration::from_millis(self.volumes.len() as u64);
+        Duration::from_secs(1) + self.usage_spread(volumes_on_device).max(for_device)
     }
 
     /// Returns whether the MDM considers both `device` and its server up.

@@ -54,7 +54,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
     let _reporting = AbortOnDropHandle::new(tokio::spawn(token_usage::run(Arc::clone(&server), Arc::clone(&usage))));
     let mut asking: Option<JoinHandle<()>> = None;
     let (proposals, queue) = mpsc::channel(BATCH);
-    let proposing = tokio::spawn(propose_all(Arc::clone(&server), queue));
+    tokio::spawn(propose_all(Arc::clone(&server), queue));
     let (bad_tokens, queue) = mpsc::channel(rejected_tokens::QUEUE_CAPACITY);
     tokio::spawn(rejected_tokens::run(Arc::clone(&server), queue));
     while reports.recv_many(&mut batch, BATCH).await > 0 {
@@ -87,8 +87,7 @@ pub(super) async fn run(server: Arc<Server>, mut reports: mpsc::Receiver<Report>
             }));
         }
     }
-    drop(proposals);
-    drop(proposing.await);
+    token_usage::report_last(&server, &usage).await;
 }
 
 /// Probes the server of a replica that does not answer, so that the leader learns whether the link is at fault.

@@ -8,7 +8,10 @@ use std::{
 };
 
 use pflex_common::mdm::CallTimeouts;
-use pflex_proto::pb::{AckTokensRequest, TokenUse, tokens_client::TokensClient};
+use pflex_proto::{
+    pb::{AckTokensRequest, TokenUse, tokens_client::TokensClient},
+    rpc,
+};
 use tokio::sync::Notify;
 use tracing::warn;
 
@@ -58,9 +61,9 @@ impl UnreportedUsage {
     }
 }
 
-/// Sends the reports until the task is aborted.
+/// Sends the reports until the server begins to stop.
 pub(super) async fn run(server: Arc<Server>, usage: Arc<UnreportedUsage>) {
-    loop {
+    while !server.stopping.is_cancelled() {
         let uses = usage.take();
         if uses.is_empty() {
             usage.added.notified().await;
@@ -77,6 +80,14 @@ pub(super) async fn run(server: Arc<Server>, usage: Arc<UnreportedUsage>) {
         if uses.len() < BATCH {
             next.await;
         }
+    }
+}
+
+/// Sends what a stopping server has left. Without a request id, the leader answers before its next batch.
+pub(super) async fn report_last(server: &Server, usage: &UnreportedUsage) {
+    let report = AckTokensRequest { request: None, sds_id: server.id.0, uses: usage.take() };
+    if !report.uses.is_empty() {
+        drop(server.client.call(TIMEOUTS, rpc::Tokens::ack, &report).await);
     }
 }
 

@@ -94,7 +94,8 @@ impl Batches {
     }
 }
 
-/// Records a server's report, and returns once it is committed.
+/// Records a server's report, and returns once it is committed. A stopping server repeats nothing, so it sends no
+/// request id, and is answered at once.
 pub(super) async fn record(api: &Api, report: AckTokensRequest) -> Result<(), Status> {
     let sds = report.sds_id;
     if report.uses.len() > MAX_BATCH {
@@ -103,13 +104,16 @@ pub(super) async fn record(api: &Api, report: AckTokensRequest) -> Result<(), St
             format!("a report may list at most {MAX_BATCH} tokens"),
         ));
     }
-    // Also sends the caller to the leader. One bad report must not fail the batch of the others.
-    if !api.read(false, |state| state.sds(SdsId(sds)).is_some()).await?.1 {
+    api.await_leader().await?;
+    // One bad report must not fail the batch of the others.
+    if api.read_local(|state| state.sds(SdsId(sds)).is_none()) {
+        api.require_caught_up_leader()?;
         return Err(grpc_error_status::status(Reason::NotFound, format!("sds {sds}: no server has this id")));
     }
     if report.uses.is_empty() {
         return Ok(());
     }
+    let waits = report.request.is_some();
     let mut outcome = {
         let mut batches = api.auth().token_usage.lock();
         let outcome = batches.add(report)?;
@@ -119,6 +123,9 @@ pub(super) async fn record(api: &Api, report: AckTokensRequest) -> Result<(), St
         }
         outcome
     };
+    if !waits {
+        return Ok(());
+    }
     let outcome = api.shutdown().run_until_cancelled(outcome.wait_for(Option::is_some)).await;
     let outcome = outcome.and_then(|outcome| outcome.ok()?);
     outcome.unwrap_or_else(|| Err(grpc_error_status::status(Reason::UnknownOutcome, "this MDM is stopping")))

@@ -30,6 +30,7 @@ use self::{
     tree_usage::{Progress, TreeUsage},
 };
 use crate::{
+    replication::limits::TICK,
     store::views::Reads,
     worker::{context::env::Env, pacing::row_queue::RowQueue, snapshot::merger::LayerMerger},
 };
@@ -40,10 +41,6 @@ const WORK_PER_STEP: i64 = 1024;
 const UPDATE_BUDGET: Budget = Budget { work: WORK_PER_STEP, row_reads: 64 };
 /// A tick's budget for counting a whole tree, whose figures are incomplete meanwhile.
 const RECOUNT_BUDGET: Budget = Budget { work: 8 * WORK_PER_STEP, row_reads: 512 };
-/// Pause between rounds: one second, plus a tick per `VOLUMES_PER_PAUSE_TICK` volumes, since every result goes to the
-/// MDM leader.
-const PAUSE_TICKS: usize = 20;
-const VOLUMES_PER_PAUSE_TICK: usize = 50;
 
 /// The space that each volume uses on this device, and the background scan that keeps it current.
 #[derive(Debug, Default)]
@@ -170,7 +167,7 @@ impl UsageAccounting {
             }
         }
         self.turns.extend(self.trees.iter_mut().filter_map(|(id, tree)| tree.begin_pass().then_some(*id)));
-        self.pause_ticks = PAUSE_TICKS + map.volumes.len() / VOLUMES_PER_PAUSE_TICK;
+        self.pause_ticks = (map.usage_interval(self.trees.len()).as_millis() / TICK.as_millis()) as usize;
         (self.needs_round, self.is_report_due) = (!self.turns.is_empty(), true);
     }
 

@@ -13,6 +13,8 @@ use crate::{
     worker::testing::paged_device::{PG_COUNT, PagedDevice, Volume},
 };
 
+/// The pause between two rounds in a small cluster.
+const PAUSE_TICKS: usize = 20;
 /// Ticks in which a few rounds finish.
 const SETTLE_TICKS: usize = 4 * PAUSE_TICKS;
 
