@@ -11,6 +11,8 @@ use crate::{Node, Outcome, Report, State, meter::Meter};
 const INTERVAL: Duration = Duration::from_millis(250);
 /// A troubled link is probed this many times as often, to measure its loss within seconds.
 const SPEED_UP: u32 = 5;
+/// The time between the probes of a peer that does not answer, and that the cluster knows to be down.
+const DOWN_INTERVAL: Duration = Duration::from_millis(600);
 /// The loopback has no cable, so its probes only fill the lists.
 const LOCAL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time between probes with a full-sized packet.
@@ -82,6 +84,7 @@ impl Link {
 
     fn due(&self, now: Duration, interval: Duration) -> Duration {
         let pause = match self.is_watched(now) {
+            true if self.meter.is_down() && self.candidate.is_down => interval.max(DOWN_INTERVAL),
             true if self.meter.is_down() => interval,
             true => interval / SPEED_UP,
             false if self.candidate.is_local => interval.max(LOCAL_INTERVAL),
@@ -256,6 +259,16 @@ mod tests {
         assert_eq!(down(&schedule, 60), [server(2_000)]);
         schedule.set_candidates(candidates(2_048, 2));
         assert_eq!(down(&schedule, 60), [], "the peer has restarted");
+    }
+
+    #[test]
+    fn a_dead_server_is_probed_less_than_twice_a_second_and_at_once_when_it_returns() {
+        let mut schedule = schedule(1, 1);
+        run(&mut schedule, 0..2, |_| true);
+        schedule.set_candidates(candidates(1, 1).map(|it| Candidate { is_down: true, ..it }));
+        assert!((10..20).contains(&run(&mut schedule, 2..12, |_| true).len()));
+        schedule.set_candidates(candidates(1, 2));
+        assert_eq!(schedule.take_due(Duration::from_secs(12)).len(), 1);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::{
     query_management_ports::{ManagementPorts, QueryResults},
 };
 
-/// Maximum number of storage clients polled for IO statistics; the console's totals omit the rest.
+/// Maximum number of storage clients polled for IO statistics; the console's totals omit the rest, and say so.
 const MAX_CLIENTS: usize = 1_024;
 /// Maximum size of a client's statistics. gRPC's default of 4 MiB is too small for thousands of busy volumes.
 const MAX_STATS_BYTES: usize = 64 << 20;

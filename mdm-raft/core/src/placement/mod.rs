@@ -5,13 +5,14 @@
 //! replicas are proportional to capacity, to within one; primaries are spread evenly; adding or removing devices moves
 //! little more than the minimum; the same input gives the same output.
 //!
-//! Reading order: `place` (initial placement), `quota` (each device's share), `rebalance` (moves from an
+//! Reading order: `place` (initial placement), `first_choice` (its first pass), `quota` (each device's share), `rebalance` (moves from an
 //! existing placement), `bulk_moves` (their fast first pass in large pools), `rebalance_preview` (those moves with
 //! statistics), `partners` (swaps that spread a rebuild), `rebuild_targets` (targets for lost replicas only),
 //! `primary_balance` (choice of primaries), `primary_reachability` (moving primaries off devices that clients cannot
 //! reach).
 
 mod bulk_moves;
+mod first_choice;
 #[cfg(test)]
 mod growth_tests;
 mod partners;
@@ -82,32 +83,7 @@ pub fn place(pool: PoolId, pg_count: u32, copies: usize, candidates: &[Candidate
     }
     let quotas = quota::quotas(pg_count, copies, &devices, &BTreeMap::new())?;
 
-    // Index by position in `devices` for speed: the inner loop runs PGs x replicas x devices times inside one apply.
-    let quotas: Vec<u32> = devices.iter().map(|candidate| count(&quotas, candidate.device)).collect();
-    let mut deficit = quotas.clone();
-    let mut shared_pgs = vec![0_u32; devices.len() * devices.len()];
-    let mut replica_sets: Vec<ReplicaSet> = Vec::with_capacity(pg_count as usize);
-    for index in 0..pg_count {
-        let mut chosen: Vec<usize> = Vec::with_capacity(copies);
-        while chosen.len() < copies {
-            let shared = |at: usize| -> u32 { chosen.iter().map(|other| shared_pgs[at * devices.len() + other]).sum() };
-            let key = |at: usize| {
-                // Fractions of the quota in units of 1/2^20. Integers keep the result identical on every MDM.
-                let fraction = |n: u32| (u64::from(n) << 20) / u64::from(quotas[at].max(1));
-                let hash = tie_breaker(pool, index, devices[at].device);
-                (deficit[at] == 0, fraction(shared(at)), std::cmp::Reverse(fraction(deficit[at])), hash, at)
-            };
-            let free = (0..devices.len()).filter(|at| chosen.iter().all(|c| devices[*c].domain != devices[*at].domain));
-            let best = free.min_by_key(|at| key(*at)).expect("there are at least as many fault domains as copies");
-            for other in &chosen {
-                shared_pgs[best * devices.len() + other] += 1;
-                shared_pgs[other * devices.len() + best] += 1;
-            }
-            deficit[best] = deficit[best].saturating_sub(1);
-            chosen.push(best);
-        }
-        replica_sets.push(chosen.into_iter().map(|at| devices[at].device).collect());
-    }
+    let mut replica_sets = first_choice::choose(pool, pg_count, copies, &devices, &quotas);
     for step in rebalance::search_moves(&replica_sets, copies, &devices)? {
         if let Some(replica) = replica_sets[step.pg].iter_mut().find(|device| **device == step.from) {
             *replica = step.to;
@@ -149,8 +125,7 @@ fn pair(a: DeviceId, b: DeviceId) -> (DeviceId, DeviceId) {
     if a < b { (a, b) } else { (b, a) }
 }
 
-/// A hash that breaks ties differently in every PG. It need not be stable across versions, because placements are
-/// stored.
+/// A hash that breaks ties differently in every PG.
 fn tie_breaker(pool: PoolId, index: u32, device: DeviceId) -> u64 {
     let mut k = u64::from(pool.get()) << 40 ^ u64::from(index) << 20 ^ u64::from(device.get());
     k = (k ^ (k >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

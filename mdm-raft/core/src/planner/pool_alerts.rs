@@ -11,9 +11,13 @@ use crate::{
     },
 };
 
-/// Returns a command for the pools whose fullness level or placement problem has changed.
-pub fn transitions(state: &State, now: LogTime, device_reports: &DeviceReports) -> Option<Body> {
-    let (mut pools, mut places) = (fullness_changes(state, device_reports), placement_changes(state, now));
+/// A pool's fullness takes a pass over its PGs, so a pool skips one round for each multiple of this.
+const PGS_PER_ROUND: u32 = 4_096;
+
+/// Returns a command for the pools whose fullness level or placement problem has changed. `round` counts the calls.
+pub fn transitions(state: &State, now: LogTime, device_reports: &DeviceReports, round: u32) -> Option<Body> {
+    let mut pools = fullness_changes(state, device_reports, round);
+    let mut places = placement_changes(state, now);
     pools.truncate(MAX_BATCH);
     places.truncate(MAX_BATCH);
     (!pools.is_empty() || !places.is_empty()).then_some(Body::JudgeRoom(proto::JudgeRoom { pools, places }))
@@ -35,7 +39,8 @@ pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolP
 }
 
 /// Returns the pools whose fullness level has changed. A pool with no reporting device keeps its level.
-fn fullness_changes(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolRoom> {
+fn fullness_changes(state: &State, device_reports: &DeviceReports, round: u32) -> Vec<proto::PoolRoom> {
+    let is_due = |pool: &&Pool| round.wrapping_add(pool.id.get()).is_multiple_of(1 + pool.pg_count / PGS_PER_ROUND);
     let differs = |pool: &Pool| {
         let now = state.capacity().pool_space(pool, device_reports).fullness;
         let stage = |warning: Option<FullnessWarning>| warning.map(|warning| warning.stage);
@@ -47,5 +52,5 @@ fn fullness_changes(state: &State, device_reports: &DeviceReports) -> Vec<proto:
             writable_bytes: now.map_or(0, |warning| warning.writable.get()),
         })
     };
-    state.all_pools().filter_map(differs).collect()
+    state.all_pools().filter(is_due).filter_map(differs).collect()
 }

@@ -71,8 +71,8 @@ impl State {
         let mut removed = Vec::new();
         /// One event for each changed row of a table whose rows are map objects.
         macro_rules! table {
-            ($table:ident, $kind:ident) => {
-                for (id, _, now) in self.$table.changes() {
+            ($changes:expr, $kind:ident) => {
+                for (id, _, now) in $changes {
                     match now {
                         Some(row) => changes.push(MapChange::$kind(row.clone())),
                         None => removed.push(MapChange::Removed(ObjectRef::$kind(id))),
@@ -80,12 +80,20 @@ impl State {
                 }
             };
         }
-        table!(domains, Domain);
-        table!(pools, Pool);
-        table!(sds, Sds);
+        table!(self.domains.changes(), Domain);
+        table!(self.pools.changes(), Pool);
+        table!(self.sds.changes(), Sds);
+        // Each minute's sample has the journal position of every busy device, which is not in the map. A leader of
+        // release 0.6.0 expects its servers to confirm that revision too.
+        let devices = self.devices.changes().filter(|(_, before, now)| {
+            let is_same = |(before, now): (&Device, &Device)| {
+                *before == Device { journal_groups: before.journal_groups, ..now.clone() }
+            };
+            !(before.zip(*now).is_some_and(is_same) && self.has_content_checks())
+        });
         table!(devices, Device);
-        table!(sdcs, Sdc);
-        table!(trees, Tree);
+        table!(self.sdcs.changes(), Sdc);
+        table!(self.trees.changes(), Tree);
         if self.projects.changes().next().is_some() {
             changes.push(MapChange::Projects(self.projects.values().cloned().collect()));
         }

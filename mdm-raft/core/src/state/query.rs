@@ -14,6 +14,7 @@ use super::{
         ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
         NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, Status, TokenChain, Volume,
     },
+    tag::Tag,
 };
 use crate::{
     health::{Noun, Object},
@@ -141,7 +142,7 @@ impl State {
 
     /// The devices of an SDS.
     pub fn devices_of(&self, sds: SdsId) -> impl Iterator<Item = &Device> {
-        self.devices.values().filter(move |device| device.sds == sds)
+        self.devices.tagged(Tag::DeviceOf(sds))
     }
 
     /// The SDSs of a fault set.

@@ -3,7 +3,7 @@
 //! A table indexes each row under its tags, and follows every write at once, so commands can use the index too. Tags
 //! are never stored. A tag that holds the checksum of a name may also find other rows; the query filters those out.
 
-use pflex_proto::ids::{ByteCount, PgId, PoolId, SdcId, VolumeId};
+use pflex_proto::ids::{ByteCount, PgId, PoolId, SdcId, SdsId, VolumeId};
 
 use super::model::{BarrierId, Event, PolicyId, Properties, Severity, Volume, VolumeBackups, VolumeTree};
 use crate::planner::flatten;
@@ -59,6 +59,8 @@ pub enum Tag {
     NewestBackup(Checksum),
     /// A chunk of this PG whose replicas differ.
     DiffersIn(PgId),
+    /// A device of this server.
+    DeviceOf(SdsId),
 }
 
 /// Stands for a name or key in a tag.

@@ -129,6 +129,11 @@ impl DeviceEntry {
         self.last_progress = now;
     }
 
+    /// Returns when the device last made progress, unless it has failed or crawls.
+    pub(super) fn sound_at(&self) -> Option<Instant> {
+        Some(self.last_progress).filter(|_| self.failed.is_none() && self.crawling_for.is_zero())
+    }
+
     /// Returns why the device is unhealthy, as a phrase to follow its name, or `None` if it is healthy.
     pub(super) fn failure_reason(&self, now: Instant, stalled_after: Duration) -> Option<String> {
         if let Some(why) = &self.failed {

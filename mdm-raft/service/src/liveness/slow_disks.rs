@@ -148,10 +148,11 @@ impl SlowDiskDetector {
                 pools.entry(*pool).or_default().insert(*id, load);
             }
         }
+        let pools: BTreeMap<_, _> = pools.into_iter().map(|(pool, loads)| (pool, PoolLoads::new(loads))).collect();
         let mut findings = Vec::new();
         for (id, &RecordedDisk { pool, slow: is_marked }) in recorded {
             let history = self.history.entry(*id).or_default();
-            let loads = pools.get(&pool).and_then(|loads| own_and_peers(loads, *id));
+            let loads = pools.get(&pool).and_then(|loads| loads.own_and_peers(*id));
             history.record(loads, is_marked);
             if let Some((own, peers)) = loads.filter(|_| !is_marked && history.is_slow_for(CONSECUTIVE_WINDOWS)) {
                 let (own, peers) = (ms(own.mean_us), ms(peers.mean_us));
@@ -174,17 +175,36 @@ impl SlowDiskDetector {
     }
 }
 
-/// Returns a disk's load and the median of its peers', if there are enough to compare.
-fn own_and_peers(pool: &BTreeMap<DeviceId, Load>, id: DeviceId) -> Option<(Load, Load)> {
-    let own = *pool.get(&id).filter(|_| pool.len() > MIN_PEERS)?;
-    let peers = || pool.iter().filter(|(peer, _)| **peer != id).map(|(_, load)| load);
-    Some((own, Load { ios: median(peers().map(|it| it.ios)), mean_us: median(peers().map(|it| it.mean_us)) }))
+/// The loads of a pool's disks in one window.
+struct PoolLoads {
+    loads: BTreeMap<DeviceId, Load>,
+    sorted_ios: Vec<u64>,
+    sorted_means: Vec<u64>,
 }
 
-fn median(values: impl Iterator<Item = u64>) -> u64 {
-    let mut values: Vec<u64> = values.collect();
-    values.sort_unstable();
-    values.get(values.len() / 2).copied().unwrap_or(0)
+impl PoolLoads {
+    fn new(loads: BTreeMap<DeviceId, Load>) -> Self {
+        let sorted = |figure: fn(&Load) -> u64| {
+            let mut values: Vec<u64> = loads.values().map(figure).collect();
+            values.sort_unstable();
+            values
+        };
+        Self { sorted_ios: sorted(|load| load.ios), sorted_means: sorted(|load| load.mean_us), loads }
+    }
+
+    /// Returns a disk's load and the median of its peers', if there are enough to compare.
+    fn own_and_peers(&self, id: DeviceId) -> Option<(Load, Load)> {
+        let own = *self.loads.get(&id).filter(|_| self.loads.len() > MIN_PEERS)?;
+        let ios = median_without(&self.sorted_ios, own.ios);
+        let mean_us = median_without(&self.sorted_means, own.mean_us);
+        Some((own, Load { ios, mean_us }))
+    }
+}
+
+/// Returns the median of two or more sorted values, leaving out `own`, which is one of them.
+fn median_without(sorted: &[u64], own: u64) -> u64 {
+    let middle = (sorted.len() - 1) / 2;
+    sorted[middle + usize::from(own <= sorted[middle])]
 }
 
 fn ms(us: u64) -> String {
@@ -317,6 +337,19 @@ mod tests {
             *disk = DiskLatency { incarnation: Incarnation(incarnation), ios: 0, us: 0 };
             let slow = [(100, 800), (100, 900), (30, 90_000), (100, 700)];
             assert_eq!(pool.window(&slow), [], "a new incarnation resets the counters");
+        }
+    }
+
+    #[test]
+    fn the_median_of_the_peers_is_that_of_the_list_without_the_disk() {
+        for (length, digits) in (2..=6).flat_map(|length| (0..3_u64.pow(length)).map(move |digits| (length, digits))) {
+            let mut sorted: Vec<u64> = (0..length).map(|place| digits / 3_u64.pow(place) % 3).collect();
+            sorted.sort_unstable();
+            for at in 0..sorted.len() {
+                let mut peers = sorted.clone();
+                let own = peers.remove(at);
+                assert_eq!(median_without(&sorted, own), peers[peers.len() / 2], "{own} of {sorted:?}");
+            }
         }
     }
 }

@@ -57,6 +57,8 @@ const REPORT_TICKS: u32 = 20;
 const DISK_TICKS: u32 = WINDOW_MS as u32 / TICK.as_millis() as u32;
 /// The connect timeout when the leader probes a server's control port; ample on a LAN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// More servers take turns. An overloaded leader breaks all streams, and their probes would keep it overloaded.
+const PROBES_PER_TICK: usize = 32;
 
 /// Runs the reconciler whenever this MDM is the leader, until `shutdown`.
 pub async fn run(cluster: ClusterId, group: RaftGroup, liveness: Liveness, reports: Reports, shutdown: Shutdown) {
@@ -115,7 +117,7 @@ impl Reconciler {
                 continue;
             }
             self.propose_all(mark_renewal.command_if_due(&self.group).into_iter().collect()).await;
-            self.probe();
+            self.probe(tick);
             let now = self.group.log_time();
             let crawling = self.liveness.crawling();
             let (_, (mut servers, settings, hold)) = self
@@ -139,7 +141,8 @@ impl Reconciler {
                     reports::transitions(&self.group, &self.reports),
                     reports::clock_skew_command(&self.group, &self.reports),
                     self.read(|state, _| reachability::transitions(state, unreachable)),
-                    self.read(|state, now| pool_alerts::transitions(state, now, &devices)),
+                    // On a copy, so that the pass over a large pool does not hold up commands.
+                    pool_alerts::transitions(&self.read(|state, _| state.clone()), now, &devices, tick / REPORT_TICKS),
                     reports::sample(&self.group, &self.reports, &self.liveness),
                 ];
                 self.propose_all(health.into_iter().flatten().collect()).await;
@@ -328,8 +331,10 @@ impl Reconciler {
     }
 
     /// Probes the control port of each SDS whose heartbeat stream broke, with one probe in flight per SDS.
-    fn probe(&self) {
-        for (sds, process) in self.liveness.to_probe() {
+    fn probe(&self, tick: u32) {
+        let broken = self.liveness.to_probe();
+        let turn = tick as usize % broken.len().div_ceil(PROBES_PER_TICK).max(1);
+        for &(sds, process) in broken.chunks(PROBES_PER_TICK).nth(turn).unwrap_or_default() {
             let address = self.group.read_stale(|state| {
                 let registration = state.sds(sds)?.registration.as_ref()?;
                 let is_local = |address: &str| address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local());

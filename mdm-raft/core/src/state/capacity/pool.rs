@@ -165,9 +165,12 @@ impl feature::Capacity {
             let counts = pg.config.in_sync.iter().filter_map(|member| {
                 let count = replica_count(pool, device_reports, member.device)?;
                 let is_primary = pg.config.primary == Some(member.device);
-                Some(((count.revision, is_primary, self.is_alive(member)), *count.replica_blocks.get(&index)?))
+                Some(((count.revision, is_primary), member, *count.replica_blocks.get(&index)?))
             });
-            counts.max().map(|(_, blocks)| (index, bytes_of(blocks)))
+            // Only a tie needs a lookup of the devices.
+            let newest = counts
+                .max_by(|a, b| a.0.cmp(&b.0).then_with(|| (self.is_alive(a.1), a.2).cmp(&(self.is_alive(b.1), b.2))));
+            newest.map(|(_, _, blocks)| (index, bytes_of(blocks)))
         };
         self.pgs_of(pool.id).map(size).collect()
     }

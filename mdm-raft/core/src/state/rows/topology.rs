@@ -25,6 +25,7 @@ use crate::state::{
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, Thresholds,
         WritePolicy,
     },
+    tag::Tag,
 };
 
 impl Row for Domain {
@@ -283,6 +284,10 @@ impl Row for Sds {
 
 impl Row for Device {
     keyed!(Devices, DeviceId, |row| row.id);
+
+    fn tags(&self) -> Vec<Tag> {
+        vec![Tag::DeviceOf(self.sds)]
+    }
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Device {

@@ -151,6 +151,8 @@ struct Entry {
     applied: Revision,
     newest_key: KeyId,
     devices: BTreeMap<DeviceId, DeviceEntry>,
+    /// The earliest [`DeviceEntry::sound_at`] of the last heartbeat, so that a scan need not visit each device.
+    sound_at: Option<Instant>,
     ended_peers: Vec<(DeviceId, Incarnation)>,
 }
 
@@ -196,6 +198,7 @@ impl Tracker {
             let journal = self.journals.entry(device.device).or_default();
             *journal = (device.incarnation, device.journal_groups).max(*journal);
         }
+        entry.sound_at = entry.devices.values().map(DeviceEntry::sound_at).min().flatten();
     }
 
     /// Records that a server opened a heartbeat stream. Only a heartbeat on the stream is a sign of health.
@@ -337,7 +340,7 @@ impl Tracker {
 
     /// Returns the disks that crawl, for however short a time.
     pub(super) fn crawling(&self, now: Instant) -> BTreeMap<DeviceId, Duration> {
-        let devices = self.recent_entries(now).flat_map(|entry| &entry.devices);
+        let devices = self.recent_entries(now).filter(|it| it.sound_at.is_none()).flat_map(|entry| &entry.devices);
         devices.map(|(id, device)| (*id, device.crawling_for)).filter(|(_, length)| !length.is_zero()).collect()
     }
 
@@ -462,6 +465,7 @@ impl Entry {
             applied: Revision(0),
             newest_key: KeyId(0),
             devices: BTreeMap::new(),
+            sound_at: None,
             ended_peers: Vec::new(),
         }
     }
@@ -480,8 +484,10 @@ impl Entry {
         if self.stream.is_none() || self.has_timed_out(now, thresholds) {
             return None;
         }
-        let failure_of =
-            |device: &(DeviceId, Incarnation, bool)| self.device_down_reason(now, row, device.0, device.1, thresholds);
+        let is_sound = self.sound_at.is_some_and(|at| now.saturating_duration_since(at) < thresholds.stall_timeout);
+        let failure_of = |device: &(DeviceId, Incarnation, bool)| {
+            if is_sound { None } else { self.device_down_reason(now, row, device.0, device.1, thresholds) }
+        };
         let may_readmit = |device: &DeviceId| !row.damped_devices.contains(device);
         if !row.alive {
             if row.is_damped {

@@ -98,3 +98,17 @@ fn the_journal_position_is_recorded_for_the_reporting_incarnation() {
     world.ok(Body::RegisterComponent(emptied));
     assert_eq!(known(&world), 0, "a reinitialized device has a new journal");
 }
+
+#[test]
+fn a_journal_position_is_not_sent_to_the_watchers_once_all_mdms_agree_on_that() {
+    let mut world = World::with_sds(3);
+    let published = |world: &mut World, groups| {
+        let journals = vec![proto::JournalSample { device_id: 1, incarnation: 1, groups }];
+        world.apply(Body::RecordSample(proto::RecordSample { journals, ..Default::default() }));
+        assert_eq!(world.state.device(DeviceId(1)).unwrap().journal_groups, groups);
+        world.last.as_ref().unwrap().events.len()
+    };
+    assert_eq!(published(&mut world, 70), 1);
+    world.ok(Body::BeginContentChecks(proto::BeginContentChecks {}));
+    assert_eq!(published(&mut world, 80), 0);
+}

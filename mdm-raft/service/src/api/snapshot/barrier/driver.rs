@@ -30,6 +30,8 @@ use crate::api::Api;
 
 /// The poll interval for timeouts and retries. Also the pause after a command that had no effect.
 const TICK: Duration = Duration::from_millis(100);
+/// The tree revisions that a tick sends to all servers together. Each server gets those of all devices in its pools.
+const REVISIONS_PER_TICK: usize = 50_000;
 
 /// The snapshot barrier or volume move that a Raft command applies to. Each has at most one command in flight.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -173,7 +175,11 @@ impl StreamsState {
     /// Tells each server which snapshot tree revision each device of its pools has applied, so that it knows when
     /// layers may be merged (layer rule L11). Drops entries of removed devices and components.
     fn send_tree_revisions(&mut self, state: &State) {
-        if !std::mem::take(&mut self.has_unsent_revisions) {
+        // A round ends before the next begins, so every server has its turn.
+        if self.awaiting_revisions.is_empty() && std::mem::take(&mut self.has_unsent_revisions) {
+            self.awaiting_revisions.extend(self.streams.keys());
+        }
+        if self.awaiting_revisions.is_empty() {
             return;
         }
         self.layers.retain(|id, _| state.device(*id).is_some());
@@ -184,10 +190,14 @@ impl StreamsState {
                 of_pool.entry(pool).or_default().push((id.get(), layers.trees_revision));
             }
         }
-        for sds in self.streams.keys() {
-            let pools: BTreeSet<PoolId> = state.devices_of(*sds).filter_map(|device| device.pool).collect();
-            let devices = pools.iter().filter_map(|pool| of_pool.get(pool)).flatten().copied().collect();
-            self.queue_order(*sds, Order::InForce(TreesInForce { devices }));
+        let mut sent = 0;
+        while sent < REVISIONS_PER_TICK
+            && let Some(sds) = self.awaiting_revisions.pop_first()
+        {
+            let pools: BTreeSet<PoolId> = state.devices_of(sds).filter_map(|device| device.pool).collect();
+            let devices: HashMap<_, _> = pools.iter().filter_map(|pool| of_pool.get(pool)).flatten().copied().collect();
+            sent += devices.len();
+            self.queue_order(sds, Order::InForce(TreesInForce { devices }));
         }
     }
 }

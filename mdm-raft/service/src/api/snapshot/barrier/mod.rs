@@ -58,8 +58,10 @@ struct StreamsState {
     streams: HashMap<SdsId, Orders>,
     barriers: BarrierCoordinator,
     layers: HashMap<DeviceId, pb::DeviceLayers>,
-    /// The snapshot tree revisions that the devices have applied have yet to be sent to at least one server.
+    /// A device has applied another revision of the snapshot trees, which all servers must learn.
     has_unsent_revisions: bool,
+    /// The servers that get the revisions next.
+    awaiting_revisions: BTreeSet<SdsId>,
     data_queries: DataQueries,
     /// The processes known to support snapshot layers.
     layer_capable: BTreeMap<Component, ProcessId>,
@@ -203,7 +205,7 @@ impl StreamsState {
     fn connect(&mut self, state: &State, sds: SdsId, process: ProcessId, orders: Orders) {
         self.streams.insert(sds, orders);
         self.layer_capable.insert(Component { kind: Kind::Sds, id: sds.get() }, process);
-        self.has_unsent_revisions = true;
+        self.awaiting_revisions.insert(sds);
         self.send(state, self.barriers.unanswered().into_iter().filter(|(_, order)| server_of(*order) == sds));
     }
 
