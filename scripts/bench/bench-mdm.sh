@@ -1,23 +1,21 @@
 #!/usr/bin/env bash
 # Compares the MDMs with three etcd members on the same disk, both with durable writes: writes and linearizable reads
 # with 1, 64 and 256 clients, and the write gap when the leader is killed or shut down. Then, for pflex only: 100,000
-# volumes in 1,000 pools, and 512 servers with 2,048 clients that send heartbeats and renew tokens, in steady state and
-# during leadership transfer and failover.
+# volumes in 1,000 pools.
 # usage: bench-mdm.sh [OPTION...] [PART...]
-#   PART     load, failover, frozen, shutdown, fill, fleet; all of them if none is named
+#   PART     load, failover, frozen, shutdown, fill; all of them if none is named
 #            writes: only the writes of load, and the empty calls that show what gRPC alone allows
 #            elections: counts the elections under writes while busy loops occupy every core
 #            churn: the memory of one MDM while snapshots are created and deleted
 #            scale: each process's processor time, idle and for operations on one object, at 1,000 volumes and at
 #            --volumes; fails if the idle leader needs 5 % of a core, a cost triples, or there is an election
-#            table: failover, frozen, fleet and elections, which are the rows of the failover table
+#            table: failover, frozen and elections, which are the rows of the failover table
 #   --seconds 8, --rounds 1     of load, in which the systems take turns; it prints medians
 #   --kills 50, --freezes 10, --shutdowns 10
 #   --attempt-ms MS             of failover and frozen: the same timeout per attempt for both systems' clients
 #   --minutes 30, --hogs N      of elections; two busy loops per core by default
 #   --volumes 100000, --pools 1000                  of fill
 #   --schedules 100, --scheduled 1                  of scale: backup schedules, and the volumes on each
-#   --sds 512, --sdc 2048, --fleet-kills 2          of fleet
 #   --operations 400000         of churn
 #   --no-etcd                   measures only pflex
 # PFLEX=BINARY names the MDMs' build. The clients are those of the benchmark program, BENCH_MDM.
@@ -28,22 +26,21 @@ set -euo pipefail
 bench=${BENCH_MDM:-$(dirname "$pflex")/bench-mdm}
 [ -n "${BENCH_MDM:-}" ] || [ -x "$bench" ] || bench=$target_dir/release/bench-mdm
 seconds=8 rounds=1 kills=50 freezes=10 shutdowns=10 minutes=30 hogs=$((2 * $(nproc))) attempt_ms=''
-volumes=100000 pools=1000 sds=512 sdc=2048 fleet_kills=2 operations=400000 schedules=100 scheduled=1 systems='pflex etcd' parts=()
-read_options 'seconds rounds kills freezes shutdowns attempt_ms minutes hogs fleet_kills volumes pools sds sdc operations schedules scheduled' "$@"
-allow_words '--no-etcd table load writes failover frozen shutdown fill fleet elections churn scale'
+volumes=100000 pools=1000 operations=400000 schedules=100 scheduled=1 systems='pflex etcd' parts=()
+read_options 'seconds rounds kills freezes shutdowns attempt_ms minutes hogs volumes pools operations schedules scheduled' "$@"
+allow_words '--no-etcd table load writes failover frozen shutdown fill elections churn scale'
 for word in "${words[@]}"; do
   case $word in
     --no-etcd) systems=pflex ;;
-    table) parts+=(failover frozen fleet elections) ;;
+    table) parts+=(failover frozen elections) ;;
     *) parts+=("$word") ;;
   esac
 done
-[ ${#parts[@]} -gt 0 ] || parts=(load failover frozen shutdown fill fleet)
+[ ${#parts[@]} -gt 0 ] || parts=(load failover frozen shutdown fill)
 [ "${parts[*]}" != scale ] || systems=pflex
 for program in "$pflex" "$bench"; do [ -x "$program" ] || die "$program is missing: run 'make bench NAME=mdm'"; done
 [ "$systems" = pflex ] || has etcd || die "etcd is missing: 'make setup' installs etcd-server and etcd-client; or --no-etcd"
 
-# One storage server or client holds two connections: one to a member for the map, one to the leader.
 ulimit -n "$(ulimit -Hn)"
 new_scratch bench-mdm
 base=21000
@@ -82,15 +79,9 @@ kill_member() { kill -KILL "${pids[$1$2]}"; wait "${pids[$1$2]}" 2>/dev/null || 
 
 pflex_command() { exec "$pflex" mdm --config "$scratch/pflex$1.toml"; }
 pflex_configs() {
-  local k m cluster
+  local k cluster
   cluster=$(cat /proc/sys/kernel/random/uuid)
-  for k in 1 2 3; do
-    printf 'cluster = "%s"\nid = %s\ndir = "%s"\n' "$cluster" "$k" "$scratch/pflex$k"
-    for m in 1 2 3; do
-      printf '[[members]]\nid = %s\napi = "127.0.0.1:%s"\nraft = "127.0.0.1:%s"\nstore = "00000000-0000-4000-8000-%012d"\n' \
-        "$m" "$(client_port pflex $m)" "$(peer_port pflex $m)" "$m"
-    done
-  done | awk -v dir="$scratch" '/^cluster/ { k++ } { print > (dir "/pflex" k ".toml") }'
+  for k in 1 2 3; do mdm_config "$k" "$cluster" "$scratch/pflex$k" 127.0.0.1 $((base + 10)) >"$scratch/pflex$k.toml"; done
 }
 pflex_leader() { "$pflex" cluster status -o json --timeout 5s | jq -er '.leader | select(. > 0)'; }
 pflex_whole() { "$pflex" cluster status -o json --timeout 5s | jq -e '[.members[] | select(.state == "up" and .lag < 10)] | length == 3'; }
@@ -123,12 +114,12 @@ start_all() {
   wait_for 30 "$system to serve" "${system}_ready" || die "$system did not start"
   [ "$system" = etcd ] || start_servers
 }
-# Three simulated servers that only send heartbeats, so that volumes can be placed.
+# Three played servers, so that volumes can be placed.
 start_servers() {
   : >"$scratch/fleet.log"
-  "$bench" fleet --at "$PFLEX_MDM" --sds 3 --sdc 0 --seconds 86400 >/dev/null 2>>"$scratch/fleet.log" &
+  "$bench" fleet --at "$PFLEX_MDM" --sds 3 --devices 1 --sdc 0 --pgs 64 --seconds 86400 >/dev/null 2>>"$scratch/fleet.log" &
   pids[fleet]=$!
-  wait_for 30 "three storage servers" grep -q 'registered in' "$scratch/fleet.log" || die "the simulated storage servers did not register"
+  wait_for 30 "three storage servers" grep -q 'registered in' "$scratch/fleet.log" || die "the played storage servers did not register"
 }
 stop_all() {
   local name
@@ -351,42 +342,6 @@ part_scale() {
       END { printf "elections: %d; rows that miss their limit: %d\n", elections, missed; exit elections + missed > 0 }'
 }
 
-# fleet_asks N PID: the fleet has requested the N-th leader kill, or has exited.
-fleet_asks() { [ "$(grep -c '^kill the leader' "$scratch/fleet.log")" -ge "$1" ] || ! kill -0 "$2" 2>/dev/null; }
-part_fleet() {
-  local line leader k all n fleet
-  # The new fleet includes the three servers started earlier.
-  kill -KILL "${pids[fleet]}"; wait "${pids[fleet]}" 2>/dev/null || true; unset 'pids[fleet]'
-  leader=$(pflex_leader)
-  all="${pids[pflex$leader]}"
-  for k in 1 2 3; do [ "$k" = "$leader" ] || all+=",${pids[pflex$k]}"; done
-  : >"$scratch/fleet.log"
-  "$bench" fleet --at "$PFLEX_MDM" --sds "$sds" --sdc "$sdc" --seconds 45 --pids "$all" --transfers 1 --kills "$fleet_kills" \
-    >"$scratch/fleet.json" 2>>"$scratch/fleet.log" &
-  pids[fleet]=$!; fleet=$!
-  for ((n = 1; n <= fleet_kills; n++)); do
-    wait_for 900 "the fleet to be ready for a leader kill" fleet_asks "$n" "$fleet" || die "the fleet did not settle"
-    kill -0 "$fleet" 2>/dev/null || break
-    leader=$(pflex_leader)
-    kill_member pflex "$leader"
-    sleep 4 # let the other two members run without it
-    start pflex "$leader"
-  done
-  wait "$fleet" || die "the fleet failed: $(tail -n 1 "$scratch/fleet.log")"
-  unset 'pids[fleet]'
-  line=$(cat "$scratch/fleet.json")
-  leader=$(pflex_leader)
-  printf 'fleet of %s servers and %s clients, registered after %s ms: leader %s cores, followers %s and %s%s\n' "$sds" "$sdc" "$(field .arrival_ms "$line")" \
-    "$(field '.cores[0]' "$line")" "$(field '.cores[1]' "$line")" "$(field '.cores[2]' "$line")" \
-    "$(field 'if .same_leader then "" else " (NOT VALID: the leader changed meanwhile)" end' "$line")"
-  printf '  meanwhile %s heartbeats, %s reports, %s renewals, %s updates in %s messages, %s failures; leader memory now %s MiB\n' "$(field .beats "$line")" \
-    "$(field .reports "$line")" "$(field .renewals "$line")" "$(field .map_updates "$line")" "$(field .map_messages "$line")" \
-    "$(field .failures "$line")" "$(rss_mib "${pids[pflex$leader]}")"
-  field '.changes[] | "  \(.how): all heartbeats back after \(.beats_back_ms) ms, all maps after \(.maps_back_ms) ms, \(.tries_in_vain) failed attempts; \(.commands) commands (\(.renewals) renewals), events \(.events), \(.servers_not_alive) servers not active, \(.full_maps) full maps, \(.map_updates) updates in \(.map_messages) messages"' "$line"
-  table_row "$sds servers and $sdc clients, until all are connected again" \
-    "$(field '[.changes[] | select(.how == "kill") | [.beats_back_ms, .maps_back_ms] | max] | "\(min) to \(max) ms"' "$line")"
-}
-
 printf '%s cores, %s GiB memory; pflex %s%s\n' "$(nproc)" "$(awk '/^MemTotal/ { printf "%d", $2 / 1048576 }' /proc/meminfo)" \
   "$("$pflex" --version | awk '{ print $2 }')" "$([ "$systems" = pflex ] || etcd --version | awk 'NR == 1 { printf ", etcd %s", $3 }')"
 running=''
@@ -398,7 +353,7 @@ for part in "${parts[@]}"; do
         for system in $systems; do start_all "$system"; done
       fi
       running=both ;;
-    fill | fleet) # a fresh cluster, so that earlier parts do not affect the results
+    fill) # a fresh cluster, so that earlier parts do not affect the results
       for system in $systems; do stop_all "$system"; done
       start_all pflex
       running='' ;;

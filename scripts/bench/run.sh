@@ -61,7 +61,11 @@ case $name in
     make setup build
     compile --package pflex --bin pflex --features bench-no-auth --target-dir "$target_dir/bench-no-auth"
     command+=(--without "$target_dir/bench-no-auth/$PROFILE_DIR/pflex") ;;
-  mdm) # MDMs compared with etcd: writes, reads, failover, 100,000 volumes, 2,560 components
+  fleet) # the MDMs and one server among 500 played servers and 1,000 clients; 48 real servers after an outage
+    make setup ${BUILD:+build}
+    compile --package pflex --package pflex-bench --bin bench-mdm
+    export BENCH_MDM=${BENCH_MDM:-$built/bench-mdm} ;;
+  mdm) # MDMs compared with etcd: writes, reads, failover, 100,000 volumes
     [ -z "${BUILD:-}" ] || make build
     install peers
     compile --package pflex --package pflex-bench --bin bench-mdm

@@ -30,6 +30,17 @@ allow_words() { local word; for word in "${words[@]}"; do among "$word" "$1" || 
 # shellcheck disable=SC2034  # read by the scripts that source this file
 new_scratch() { mkdir -p "$target_dir/scratch"; scratch=$(mktemp -d "$target_dir/scratch/$1.XXXXXX"); }
 
+# mdm_config K CLUSTER-UUID DIR HOST FIRST-PORT: prints the configuration of the K-th of three MDMs, ten ports apart.
+mdm_config() {
+  local member port
+  printf 'cluster = "%s"\nid = %s\ndir = "%s"\n' "$2" "$1" "$3"
+  for member in 1 2 3; do
+    port=$(($5 + 10 * (member - 1)))
+    printf '[[members]]\nid = %s\napi = "%s"\nraft = "%s"\nstore = "00000000-0000-4000-8000-%012d"\n' \
+      "$member" "$4:$port" "$4:$((port + 1))" "$member"
+  done
+}
+
 # floor_target ENGINE MIB [OPTION...]: writes a file in $scratch for floor.c, and prints fio's arguments, one per line.
 floor_target() {
   [ -e "$scratch/floor" ] || dd if=/dev/zero of="$scratch/floor" bs=1M count="$2" oflag=direct conv=fsync status=none

@@ -69,7 +69,7 @@ const MAY_DEPEND_ON: &[(&str, &[&str])] = &[
     ("pflex-client", &["pflex-proto", "pflex-common", "pflex-credentials", "pflex-sdc"]),
     ("pflex-ublk", &["pflex-common", "pflex-attach", "pflex-sdc", "pflex-client"]),
     ("pflex-csi", &["pflex-proto", "pflex-common", "pflex-admin", "pflex-attach"]),
-    ("pflex-bench", &["pflex-proto", "pflex-common", "pflex-admin"]),
+    ("pflex-bench", &["pflex-proto", "pflex-common", "pflex-links", "pflex-admin"]),
     // The linearizability checker may use no product crate: sharing code would share its bugs too.
     ("pflex-jepsen", &["pflex-testing"]),
 ];

@@ -1,12 +1,12 @@
 //! `bench-mdm`: generates load on a Raft group of metadata managers, or the same load on etcd.
 //!
-//! It starts no processes: `scripts/bench/bench-mdm.sh` does, and calls this program for each figure.
+//! It starts no processes: `scripts/bench/bench-mdm.sh` and `bench-fleet.sh` do, and call this program for each figure.
 //! Every command prints one JSON object on one line.
 //!
 //! Reading order: `pflex_or_etcd_client` (the operations on either system), `closed_loop_load` (clients that each have
 //! one operation in flight), `latency`, `failover_time` (the cost of a leader's death), `failover_gap` (the longest
-//! stall of writes), `bulk_create` (many objects), `fleet` (many servers and clients that send heartbeats and renew
-//! tokens), `snapshot_churn` (memory over many operations), `scale` (the cost of one object among many), which
+//! stall of writes), `bulk_create` (many objects), `fleet` (hundreds of played servers and clients),
+//! `snapshot_churn` (memory over many operations), `scale` (the cost of one object among many), which
 //! uses `processor_time`.
 
 mod bulk_create;
@@ -64,7 +64,7 @@ enum Command {
     Failover(failover_time::FailoverArgs),
     /// Creates pools and volumes as fast as possible.
     Fill(bulk_create::FillArgs),
-    /// Simulated storage servers and clients that send heartbeats and health reports, watch the map and renew tokens.
+    /// Plays storage servers and clients, and measures the MDMs or one real server among them.
     Fleet(fleet::FleetArgs),
     /// Creates and deletes snapshots, and samples an MDM's memory. Needs real storage servers.
     Churn(snapshot_churn::ChurnArgs),

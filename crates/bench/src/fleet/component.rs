@@ -1,234 +1,132 @@
-//! One simulated storage server or client of the MDM load benchmark, and its periodic requests.
+//! What a played server and a played client have in common: the registration, health reports and the map watch.
 //!
-//! It finds the leader and resumes its map watch with the daemons' own code. It keeps only the revision of the map,
-//! because thousands of copies would not fit into one process.
+//! A component finds the leader and resumes its watch with the daemons' own code. It keeps only the revision of the
+//! map, because thousands of copies would not fit into one process.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
-use anyhow::Context as _;
 use pflex_common::{
+    clock::wall_ms,
     map::{self, StreamError, UpdateSink},
-    mdm::{CallTimeouts, Connection, LeaderSearch, MdmClient},
-    net::{Endpoint, TlsContext},
+    mdm::{CallTimeouts, MdmClient},
+    net::TlsContext,
 };
+use pflex_links::{Node, Report, State};
 use pflex_proto::{
-    grpc_error_status,
-    ids::{ClusterGeneration, Revision},
+    ids::{ClusterGeneration, Revision, SdsId},
     pb::{
-        self, Access, Addresses, Beat, ComponentKind, CreateSdcRequest, CreateSdsRequest, CreateVolumeRequest,
-        DeviceBeat, HealthReport, IssueTokensRequest, MapVolumeRequest, RegisterRequest, RegisteredDevice, WatchReply,
-        admin_client::AdminClient, discovery_client::DiscoveryClient, liveness_client::LivenessClient,
-        tokens_client::TokensClient, watch_reply::Event,
+        ComponentKind, HealthReport, LinkReport, Metric, RegisterReply, RegisterRequest, WatchReply,
+        discovery_client::DiscoveryClient, watch_reply::Event,
     },
+    rpc,
 };
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, MissedTickBehavior},
-};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::{sync::watch, time::MissedTickBehavior};
 use uuid::Uuid;
 
-use super::request_and_stream_stats::{Counts, Streams};
+use super::Fleet;
 
-/// Bytes of each simulated device: enough for any number of volumes.
-const DEVICE_BYTES: u64 = 1 << 50;
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-const HEARTBEAT_PADDING_BYTES: usize = 2_000;
 /// The daemons' timeout for a health report or a token renewal.
-const REQUEST_TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+pub(super) const REQUEST_TIMEOUTS: CallTimeouts = CallTimeouts::within(Duration::from_secs(5));
+/// Long, because a small machine is busy with all the other components, and retries would only add load.
+pub(super) const SETUP_TIMEOUTS: CallTimeouts =
+    CallTimeouts { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
 /// The delay before a client repeats a failed health report.
 const REPORT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
-/// Timeouts for creating and registering a component. They are long because a small machine is busy with all the other
-/// components, and retries would only add load.
-const REGISTRATION_POLICY: CallTimeouts =
-    CallTimeouts { deadline: Duration::from_secs(600), attempt: Duration::from_secs(20) };
-/// A server's timeout for the reply to a heartbeat.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(2_500);
-const STEPS: u32 = 128;
+const METRICS_PER_REPORT: usize = 10;
+/// A process probes this many servers at a time.
+pub(super) const PROBED_SERVERS: u32 = 12;
+const PROBE_TURN_MS: u64 = 10_000;
 
-/// One simulated storage server or client process.
+/// One played process.
 pub(super) struct Component {
+    pub(super) fleet: Arc<Fleet>,
     kind: ComponentKind,
-    n: u32,
-    id: u32,
-    name: String,
-    process: Vec<u8>,
-    client: MdmClient,
-    /// The id of the simulated storage server's only device; unused for a simulated client.
-    device: u32,
-    incarnation: u64,
-    /// The id of the volume mapped to the simulated client; unused for a simulated server.
-    volume: u64,
+    /// Its position among the components of its kind.
+    pub(super) number: u32,
+    pub(super) id: u32,
+    pub(super) name: String,
+    pub(super) process: Vec<u8>,
+    pub(super) client: MdmClient,
+    generation: AtomicU64,
+    /// The revision of its map.
+    pub(super) revision: watch::Sender<u64>,
 }
 
 impl Component {
-    /// Creates a simulated server or client and registers it with the MDM; a client also gets a mapped volume.
-    pub(super) async fn register(
-        kind: ComponentKind,
-        n: u32,
-        at: Vec<Endpoint>,
-        control: String,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn new(fleet: Arc<Fleet>, kind: ComponentKind, number: u32) -> Self {
         let noun = if kind == ComponentKind::Sds { "sds" } else { "sdc" };
-        let name = format!("bench-{noun}-{n}");
-        let client = MdmClient::new(name.clone(), at, &TlsContext::plaintext());
-        let process = Uuid::new_v4().as_bytes().to_vec();
-        let (c, p) = (client.clone(), REGISTRATION_POLICY);
-        if kind == ComponentKind::Sds {
-            c.write(p, |connection, request| {
-                let name = name.clone();
-                let create =
-                    CreateSdsRequest { request: Some(request), name, if_not_exists: true, ..Default::default() };
-                async move { AdminClient::new(connection).create_sds(create).await }
-            })
-            .await
-            .context("create")?;
-        } else {
-            c.write(p, |connection, request| {
-                let create = CreateSdcRequest { request: Some(request), name: name.clone(), if_not_exists: true };
-                async move { AdminClient::new(connection).create_sdc(create).await }
-            })
-            .await
-            .context("create")?;
+        let name = format!("bench-{noun}-{number}");
+        Self {
+            client: MdmClient::new(name.clone(), fleet.mdms.clone(), &TlsContext::plaintext()),
+            fleet,
+            kind,
+            number,
+            id: 0,
+            name,
+            process: Uuid::new_v4().as_bytes().to_vec(),
+            generation: AtomicU64::new(0),
+            revision: watch::Sender::new(0),
         }
-        // The incarnation increases from one benchmark run to the next, as a real device's does with each open.
-        let incarnation = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
-        let device = RegisteredDevice {
-            // The device UUID is the same in every benchmark run, so that a second run reuses the same servers.
-            uuid: Uuid::from_u128(0xbe7c_0000 + u128::from(n)).as_bytes().to_vec(),
-            incarnation,
-            capacity_bytes: DEVICE_BYTES,
-            path: "/simulated".into(),
-            empty: true,
-            ..Default::default()
-        };
+    }
+
+    /// Registers with the addresses and devices of `request`.
+    pub(super) async fn register(&mut self, request: RegisterRequest) -> anyhow::Result<RegisterReply> {
         let register = RegisterRequest {
-            kind: kind.into(),
-            name: name.clone(),
-            process_id: process.clone(),
-            // The MDM leader probes this address when a heartbeat stream breaks. It must accept connections, because a
-            // refusal counts as evidence that the server has exited (safety rule S8).
-            addresses: Some(Addresses { control: control.clone(), data: control, ..Default::default() }),
-            version: env!("CARGO_PKG_VERSION").into(),
-            devices: if kind == ComponentKind::Sds { vec![device] } else { Vec::new() },
-            follows_doubling: true,
-            ..Default::default()
-        };
-        let reply = c
-            .write(p, |connection, request| {
-                let register = RegisterRequest { request: Some(request), ..register.clone() };
-                async move { DiscoveryClient::new(connection).register(register).await }
-            })
-            .await
-            .context("register")?;
-        let volume = if kind == ComponentKind::Sdc { map_volume(&client, &name).await? } else { 0 };
-        let device = reply.device_ids.first().copied().unwrap_or_default();
-        Ok(Self { kind, n, id: reply.id, name, process, client, device, incarnation, volume })
-    }
-
-    /// Runs the component forever. Servers send heartbeats at once, or they would be declared down. The other requests
-    /// start, staggered over `spread`, once the whole fleet has registered, because the benchmark measures the steady
-    /// state.
-    pub(super) async fn run(
-        &self,
-        counts: &Counts,
-        streams: &Streams,
-        spread: Duration,
-        mut all_registered: watch::Receiver<bool>,
-    ) {
-        let later = async {
-            if all_registered.wait_for(|all_registered| *all_registered).await.is_ok() {
-                tokio::time::sleep(spread.mul_f64(f64::from(self.n % STEPS) / f64::from(STEPS))).await;
-                tokio::join!(self.report(counts), self.renew(counts), self.watch(counts, streams));
-            }
-        };
-        tokio::join!(self.send_heartbeats(counts, streams), later);
-    }
-
-    async fn send_heartbeats(&self, counts: &Counts, streams: &Streams) {
-        if self.kind != ComponentKind::Sds {
-            return;
-        }
-        let mut search = LeaderSearch::for_stream(&self.client);
-        loop {
-            let (endpoint, connection) = self.client.leader_guess();
-            let on_reply = |term| {
-                counts.heartbeats.fetch_add(1, Ordering::Relaxed);
-                streams.record_heartbeat(self.n, term);
-                search.record_success(&endpoint);
-            };
-            let Err(error) = self.stream_heartbeats(connection, on_reply).await;
-            counts.record_failure(&self.name, "heartbeats", &error.message());
-            streams.record_break();
-            tokio::time::sleep(search.record_failure(&endpoint, &error)).await;
-        }
-    }
-
-    /// Sends heartbeats on one stream until it fails, and passes the Raft term of each reply to `on_reply`.
-    async fn stream_heartbeats(
-        &self,
-        connection: Connection,
-        mut on_reply: impl FnMut(u64),
-    ) -> Result<std::convert::Infallible, tonic::Status> {
-        let (sender, receiver) = mpsc::channel(1);
-        let mut heartbeat = Beat {
-            sds_id: self.id,
-            padding: vec![0; HEARTBEAT_PADDING_BYTES],
+            kind: self.kind.into(),
+            name: self.name.clone(),
             process_id: self.process.clone(),
-            devices: vec![DeviceBeat { device_id: self.device, incarnation: self.incarnation, ..Default::default() }],
-            ..Default::default()
+            version: env!("CARGO_PKG_VERSION").into(),
+            follows_doubling: true,
+            follows_layers: true,
+            ..request
         };
-        let ended = || tonic::Status::unavailable("the stream ended");
-        let silent = || tonic::Status::deadline_exceeded("the leader is not responding");
-        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
-        request.metadata_mut().insert(grpc_error_status::SDS_ID, self.id.into());
-        let mut client = LivenessClient::new(connection);
-        let opened = tokio::time::timeout(REPLY_TIMEOUT, client.beats(request)).await;
-        let mut replies = opened.map_err(|_| silent())??.into_inner();
-        let mut reply_due = Instant::now() + REPLY_TIMEOUT;
-        let mut tick = paced(HEARTBEAT_INTERVAL);
-        loop {
-            // A server reads replies all the time, so it notices a broken stream between two heartbeats.
-            tokio::select! {
-                _ = tick.tick() => sender.send(heartbeat.clone()).await.map_err(|_| ended())?,
-                reply = replies.message() => {
-                    let reply = reply?.ok_or_else(ended)?;
-                    on_reply(reply.term);
-                    (heartbeat.applied_revision, heartbeat.log_time_ms) = (reply.revision, reply.log_time_ms);
-                    reply_due = Instant::now() + REPLY_TIMEOUT;
-                }
-                () = tokio::time::sleep_until(reply_due) => return Err(silent()),
-            }
-        }
+        let call = |connection, request| {
+            let register = RegisterRequest { request: Some(request), ..register.clone() };
+            async move { DiscoveryClient::new(connection).register(register).await }
+        };
+        let reply = self.client.write(SETUP_TIMEOUTS, call).await?;
+        self.id = reply.id;
+        Ok(reply)
     }
 
-    /// Sends health reports: a server every 10 s, a client as often as the leader asks.
-    async fn report(&self, counts: &Counts) {
+    /// Waits until the whole fleet has registered, and then for this component's share of `period`.
+    pub(super) async fn wait_for_turn(&self, period: Duration) {
+        self.fleet.has_arrived.cancelled().await;
+        tokio::time::sleep(period.mul_f64(self.phase())).await;
+    }
+
+    /// A number from 0 to 1. Those of any group of components are evenly spread.
+    pub(super) fn phase(&self) -> f64 {
+        (f64::from(self.number) * 0.618_033_988_749).fract()
+    }
+
+    /// Sends health reports with the fields of `details`: a server every 10 s, a client as often as the leader asks.
+    pub(super) async fn report(&self, details: impl Fn() -> HealthReport) {
+        self.wait_for_turn(REPORT_INTERVAL).await;
         let mut promised_ms = 0;
         loop {
-            let metrics = ["reads", "writes", "read_bytes", "written_bytes", "uptime_ms"];
+            let metric = |index| Metric { name: format!("pflex.bench.metric{index}"), value: 1.0 };
             let report = HealthReport {
                 kind: self.kind.into(),
                 id: self.id,
                 name: self.name.clone(),
                 process_id: self.process.clone(),
-                metrics: metrics.map(|name| pb::Metric { name: name.into(), value: 1.0 }).to_vec(),
+                metrics: (0..METRICS_PER_REPORT).map(metric).collect(),
                 next_ms: promised_ms,
-                ..HealthReport::default()
+                wall_ms: wall_ms(),
+                ..details()
             };
-            let call = |connection| {
-                let report = report.clone();
-                async move { LivenessClient::new(connection).report(report).await }
-            };
-            let outcome = self.client.read(REQUEST_TIMEOUTS, call).await;
+            let outcome = self.client.call(REQUEST_TIMEOUTS, rpc::Liveness::report, &report).await;
             match &outcome {
-                Ok(_) => drop(counts.reports.fetch_add(1, Ordering::Relaxed)),
-                Err(error) => counts.record_failure(&self.name, "a report", error),
+                Ok(_) => drop(self.fleet.counts.reports.fetch_add(1, Ordering::Relaxed)),
+                Err(error) => self.fleet.counts.record_failure(&self.name, "a report", error),
             }
             let requested = outcome.as_ref().map_or(0, |reply| reply.next_ms);
             promised_ms = if Duration::from_millis(requested) < REPORT_INTERVAL { requested } else { 0 };
@@ -241,116 +139,71 @@ impl Component {
         }
     }
 
-    async fn renew(&self, counts: &Counts) {
-        if self.kind != ComponentKind::Sdc {
-            return;
-        }
-        let mut tick = paced(RENEWAL_INTERVAL);
-        loop {
-            tick.tick().await;
-            let call = |connection, request| {
-                let issue = IssueTokensRequest {
-                    request: Some(request),
-                    sdc_id: self.id,
-                    process_id: self.process.clone(),
-                    volume_ids: vec![self.volume],
-                    plans: Vec::new(),
-                    encrypts: true,
-                };
-                async move { TokensClient::new(connection).issue(issue).await }
-            };
-            match self.client.write(REQUEST_TIMEOUTS, call).await {
-                Ok(reply) if reply.tokens.len() == 1 => drop(counts.renewals.fetch_add(1, Ordering::Relaxed)),
-                Ok(_) => counts.record_failure(&self.name, "a renewal", &"no token was issued"),
-                Err(error) => counts.record_failure(&self.name, "a renewal", &error),
-            }
-        }
+    /// Reports good links to the servers that have their turn.
+    pub(super) fn link_reports(&self) -> Vec<LinkReport> {
+        let servers = self.fleet.map().sds.len().max(1) as u64;
+        let first = (u64::from(self.number) + wall_ms() / PROBE_TURN_MS) * u64::from(PROBED_SERVERS);
+        let peers = (0..servers.min(PROBED_SERVERS.into())).map(|offset| (1 + (first + offset) % servers) as u32);
+        let report = |peer| Report {
+            peer: Node::Server(SdsId(peer)),
+            state: State::Good,
+            age: Duration::ZERO,
+            idle: Duration::from_millis(100),
+            is_troubled: false,
+            probes: 40,
+            lost: 0,
+            rtt: Some(Duration::from_micros(100)),
+        };
+        let others = peers.filter(|peer| self.kind != ComponentKind::Sds || *peer != self.id);
+        others.map(|peer| report(peer).to_message()).chain(self.client.link_reports()).collect()
     }
 
-    async fn watch(&self, counts: &Counts, streams: &Streams) {
-        let (generation, revision) = (AtomicU64::new(0), AtomicU64::new(0));
-        let sink = RevisionSink { component: self, counts, streams, generation, revision };
-        map::stream_updates(&self.client, self.kind, self.id, &sink).await;
+    /// Follows the map from the fleet's revision, as a process does that has long had its full map.
+    pub(super) async fn watch(&self) {
+        self.wait_for_turn(Duration::from_secs(1)).await;
+        let map = self.fleet.map();
+        self.generation.store(map.generation.0, Ordering::Relaxed);
+        self.revision.send_replace(map.revision.0);
+        drop(map);
+        map::stream_updates(&self.client, self.kind, self.id, self).await;
     }
 }
 
-/// Counts a component's cluster map updates, and keeps only their revision.
-struct RevisionSink<'a> {
-    component: &'a Component,
-    counts: &'a Counts,
-    streams: &'a Streams,
-    generation: AtomicU64,
-    /// 0 before the first full map.
-    revision: AtomicU64,
-}
-
-impl UpdateSink for RevisionSink<'_> {
+impl UpdateSink for Component {
     fn position(&self) -> Option<(ClusterGeneration, Revision)> {
-        let revision = self.revision.load(Ordering::Relaxed);
-        (revision > 0).then(|| (ClusterGeneration(self.generation.load(Ordering::Relaxed)), Revision(revision)))
+        Some((ClusterGeneration(self.generation.load(Ordering::Relaxed)), Revision(*self.revision.borrow())))
     }
 
     async fn receive(&self, reply: WatchReply) -> Result<(), StreamError> {
+        let counts = &self.fleet.counts;
         match reply.event {
             Some(Event::Full(map)) => {
                 self.generation.store(map.cluster_generation, Ordering::Relaxed);
-                self.revision.store(map.revision, Ordering::Relaxed);
-                self.counts.full_maps.fetch_add(1, Ordering::Relaxed);
+                self.revision.send_replace(map.revision);
+                counts.full_maps.fetch_add(1, Ordering::Relaxed);
             }
             // The watcher is still queued for a full map, so it does not count as connected.
             Some(Event::Progress(progress)) if progress.revision == 0 => return Ok(()),
             Some(Event::Progress(_)) | None => {}
         }
         if let Some(newest) = reply.updates.last() {
-            self.revision.store(newest.revision, Ordering::Relaxed);
-            self.counts.messages.fetch_add(1, Ordering::Relaxed);
-            self.counts.updates.fetch_add(reply.updates.len() as u64, Ordering::Relaxed);
+            self.revision.send_replace(newest.revision);
+            counts.messages.fetch_add(1, Ordering::Relaxed);
+            counts.updates.fetch_add(reply.updates.len() as u64, Ordering::Relaxed);
         }
-        self.streams.set_watching(self.component.kind, self.component.n, true);
+        self.fleet.streams.set_watching(self.kind, self.number, true);
         Ok(())
     }
 
     fn disconnected(&self, error: &StreamError) {
-        self.counts.record_failure(&self.component.name, "the watch", error);
-        self.streams.set_watching(self.component.kind, self.component.n, false);
+        self.fleet.counts.record_failure(&self.name, "the watch", error);
+        self.fleet.streams.set_watching(self.kind, self.number, false);
     }
 }
 
 /// Returns an interval that does not catch up on missed ticks, so that the components stay staggered.
-fn paced(period: Duration) -> tokio::time::Interval {
+pub(super) fn paced(period: Duration) -> tokio::time::Interval {
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     tick
-}
-
-/// Creates this client's volume, unless an earlier run did, and maps it.
-async fn map_volume(client: &MdmClient, sdc: &str) -> anyhow::Result<u64> {
-    let volume = format!("{sdc}-volume");
-    client
-        .write(REGISTRATION_POLICY, |connection, request| {
-            let create = CreateVolumeRequest {
-                request: Some(request),
-                name: volume.clone(),
-                size_bytes: 1 << 20,
-                if_not_exists: true,
-                ..Default::default()
-            };
-            async move { AdminClient::new(connection).create_volume(create).await }
-        })
-        .await
-        .context("create its volume")?;
-    let mapped = client
-        .write(REGISTRATION_POLICY, |connection, request| {
-            let map = MapVolumeRequest {
-                request: Some(request),
-                volume: volume.clone(),
-                sdc: sdc.to_owned(),
-                access: Access::ReadWrite.into(),
-                ..Default::default()
-            };
-            async move { AdminClient::new(connection).map_volume(map).await }
-        })
-        .await
-        .context("map its volume")?;
-    Ok(mapped.volume.unwrap_or_default().id)
 }

@@ -1,7 +1,7 @@
 //! Measures what an MDM leader change costs the fleet: the time until every stream is back, and what the new leader
 //! logged.
 //!
-//! At most an MDM member has died, so any server that is declared down is a false positive.
+//! Only MDMs have died, so any server that is declared down is a false positive.
 
 use std::{
     collections::BTreeMap,
@@ -24,22 +24,24 @@ use super::{
 
 /// Polling interval during an MDM leader change, and so the resolution of the measured times.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Timeout for all simulated servers and clients to reconnect after an MDM leader change.
+/// Timeout for all played servers and clients to reconnect after an MDM leader change.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to watch for servers that are wrongly declared down after an MDM leader change: the new leader's grace
 /// period is 3 s, and reports follow within a second.
 const FAILURE_DETECTION_WAIT: Duration = Duration::from_secs(8);
 
 /// How the MDM leader is replaced.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LeaderChange {
     /// The leader transfers its leadership.
     Transfer,
     /// The calling script kills the leader when it reads the prompt on stderr.
     Kill,
+    /// Likewise, the calling script kills all MDMs, and starts them again.
+    Restart,
 }
 
-/// Triggers an MDM leader change, waits until all simulated components have reconnected, and returns the measurements.
+/// Triggers an MDM leader change, waits until all played components have reconnected, and returns the measurements.
 pub(super) async fn observe(
     how: LeaderChange,
     client: &MdmClient,
@@ -54,6 +56,7 @@ pub(super) async fn observe(
     match how {
         LeaderChange::Transfer => transfer(client).await?,
         LeaderChange::Kill => eprintln!("kill the leader"),
+        LeaderChange::Restart => eprintln!("restart the MDMs"),
     }
     let (mut heartbeats_back, mut watches_back) = (requested_at, requested_at);
     loop {
@@ -74,7 +77,7 @@ pub(super) async fn observe(
     }
     let begin = match how {
         LeaderChange::Transfer => requested_at,
-        LeaderChange::Kill => streams.first_break().unwrap_or(requested_at),
+        LeaderChange::Kill | LeaderChange::Restart => streams.first_break().unwrap_or(requested_at),
     };
     let ms = |at: Instant| at.saturating_duration_since(begin).as_millis();
     let tries = counts.failures.load(Ordering::Relaxed) - before.failures;
@@ -102,6 +105,15 @@ async fn transfer(client: &MdmClient) -> anyhow::Result<()> {
 async fn status(client: &MdmClient) -> anyhow::Result<ClusterStatus> {
     let call = |connection| async move { ClusterClient::new(connection).status(ClusterStatusRequest::default()).await };
     client.read(RETRY_POLICY, call).await.context("status")
+}
+
+/// Counts the findings of the status, by code.
+pub(super) async fn findings(client: &MdmClient) -> anyhow::Result<Value> {
+    let mut codes: BTreeMap<String, usize> = BTreeMap::new();
+    for reason in status(client).await?.reasons {
+        *codes.entry(reason.code).or_default() += 1;
+    }
+    Ok(json!(codes))
 }
 
 /// Counts the MDM's audit events after cluster revision `revision`, by kind.

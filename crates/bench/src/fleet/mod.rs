@@ -1,156 +1,256 @@
-//! A fleet of simulated storage servers and clients that puts an idle cluster's load on the metadata managers: a
-//! heartbeat per second from each server, a token renewal every 15 s from each client, and from both health reports
-//! and a map watch. No data is served.
+//! A fleet of played storage servers and clients, which sends the real MDMs all that real processes send. No data is
+//! served.
 //!
-//! Prints the CPU time that each MDM member used meanwhile, and then the cost of leader changes.
+//! Prints what the MDMs cost while the fleet is idle and busy, for new volumes, and for changes of the leader. With
+//! `--real`, prints instead what one real server costs among the played ones.
 //!
-//! Reading order: `component` (one server or client), `streams` (the counters), `leader_change` (leader changes).
+//! Reading order: `component` (what all played processes do), `server`, `client`, `neighbors` (the peers of a real
+//! server), `request_and_stream_stats` (the counters), `cost` and `leader_change` (the measurements).
 
+mod client;
 mod component;
+mod cost;
 mod leader_change;
+mod neighbors;
 mod request_and_stream_stats;
+mod server;
 
 use std::{
-    fs,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use pflex_common::{
+    clock::wall_ms,
+    map::{self, ClusterMap},
     mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext, listen},
+    shutdown::Shutdown,
 };
-use pflex_proto::pb::ComponentKind;
+use pflex_proto::pb::{
+    Addresses, Attestation, ComponentKind, CreateDomainRequest, CreatePoolRequest, admin_client::AdminClient,
+};
 use serde_json::{Value, json};
-use tokio::{
-    sync::{Semaphore, watch},
-    task::JoinSet,
-};
+use tokio::{sync::watch, time::sleep};
 
 use self::{
-    component::Component,
+    client::Client,
+    component::SETUP_TIMEOUTS,
     leader_change::LeaderChange,
-    request_and_stream_stats::{Counts, CountsSnapshot, Streams},
+    request_and_stream_stats::{Counts, Streams},
+    server::Server,
 };
 
 const RETRY_POLICY: CallTimeouts = CallTimeouts::within(Duration::from_secs(60));
-/// Number of simulated servers and clients that register with the MDM concurrently.
 const CONCURRENT_REGISTRATIONS: usize = 64;
-/// The simulated components start spread over this time per component to avoid load peaks: each map watch begins with a
-/// full cluster map, and this one process has to receive them all.
-const SPREAD_PER_COMPONENT: Duration = Duration::from_millis(24);
-/// Extra wait before measuring, after every simulated component has the cluster map.
-const SETTLE: Duration = Duration::from_secs(5);
+/// The time in which every component has begun all its periodic requests.
+const WARM_UP: Duration = Duration::from_secs(15);
 /// Timeout for all heartbeat and map streams to come up; beyond it the MDMs are considered broken.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct FleetArgs {
-    /// Storage servers, one device each.
-    #[arg(long, default_value_t = 512)]
+    /// Played storage servers.
+    #[arg(long, default_value_t = 500)]
     sds: u32,
-    /// Storage clients, one mapped volume each.
-    #[arg(long, default_value_t = 2_048)]
+    /// The devices of each.
+    #[arg(long, default_value_t = 12)]
+    devices: u64,
+    /// The size of each.
+    #[arg(long, default_value_t = 16 << 40)]
+    device_bytes: u64,
+    /// Played clients, with one mapped volume each.
+    #[arg(long, default_value_t = 1_000)]
     sdc: u32,
+    /// The servers and volumes are divided among this many pools, each in its own domain. The first is `default`.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+    pools: u32,
+    /// The PGs of each pool.
+    #[arg(long, default_value_t = 16_384)]
+    pgs: u32,
+    /// The length of each measurement.
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Processes whose CPU time is measured in the steady state.
+    /// The address of the played servers.
+    #[arg(long, default_value = "127.0.0.1")]
+    host: String,
+    /// The real processes to measure. Packets are those of the first one's network namespace.
     #[arg(long, value_delimiter = ',')]
     pids: Vec<u32>,
-    /// Leadership transfers to perform afterwards.
-    #[arg(long, default_value_t = 0)]
-    transfers: u32,
-    /// Leader kills to measure after that. The caller kills the leader each time `kill the leader` is printed on
-    /// stderr.
-    #[arg(long, default_value_t = 0)]
-    kills: u32,
+    /// A real server in the domain `default`, which has registered. The caller kills the MDMs when `stop the MDMs` is
+    /// printed on stderr.
+    #[arg(long)]
+    real: Option<String>,
+    /// The changes of the leader to measure. For each but a transfer, a request to the caller is printed on stderr.
+    #[arg(long, value_delimiter = ',')]
+    changes: Vec<LeaderChange>,
 }
 
-pub(crate) async fn run(args: &FleetArgs, at: Vec<Endpoint>) -> anyhow::Result<String> {
-    let counts = Arc::new(Counts::default());
-    let streams = Arc::new(Streams::new(args.sds, args.sdc));
-    let started = Instant::now();
-    let spread = SPREAD_PER_COMPONENT * (args.sds + args.sdc);
-    let mut fleet = JoinSet::new();
-    let mut arriving = JoinSet::new();
-    let permits = Arc::new(Semaphore::new(CONCURRENT_REGISTRATIONS));
-    let (registered_sender, all_registered) = watch::channel(false);
-    // The control port that all simulated servers share: it accepts the MDM leader's liveness probes and sends nothing.
-    let listener = listen("control", &Endpoint::new("127.0.0.1", 0)).await?;
-    let control = listener.local_addr()?.to_string();
-    fleet.spawn(async move { while listener.accept().await.is_ok() {} });
-    for (kind, count) in [(ComponentKind::Sds, args.sds), (ComponentKind::Sdc, args.sdc)] {
-        for n in 0..count {
-            let (at, permits, control) = (at.clone(), permits.clone(), control.clone());
-            arriving.spawn(async move {
-                let _turn = permits.acquire().await?;
-                Component::register(kind, n, at, control).await.with_context(|| format!("{kind:?} {n}"))
-            });
-        }
-        while let Some(component) = arriving.join_next().await {
-            let component = component.context("a registration task failed")??;
-            let (counts, streams, all_registered) = (counts.clone(), streams.clone(), all_registered.clone());
-            fleet.spawn(async move { component.run(&counts, &streams, spread, all_registered).await });
-        }
-    }
-    let arrival = started.elapsed();
-    eprintln!("{} servers and {} clients registered in {arrival:.1?}", args.sds, args.sdc);
-    registered_sender.send_replace(true);
-    tokio::time::sleep(spread).await;
-    settle(&streams).await?;
-    let (begin, used_before, term) = (Instant::now(), processor_times(&args.pids)?, streams.term());
-    let before = counts.since(&CountsSnapshot::default());
-    tokio::time::sleep(Duration::from_secs(args.seconds)).await;
-    let (did, used, wall) = (counts.since(&before), processor_times(&args.pids)?, begin.elapsed());
-    let cores: Vec<f64> = used.iter().zip(&used_before).map(|(now, then)| (now - then) / wall.as_secs_f64()).collect();
-    let same_leader = streams.term() == term;
-    let client = MdmClient::new("bench-fleet", at, &TlsContext::plaintext());
-    let leader_changes =
-        (0..args.transfers).map(|_| LeaderChange::Transfer).chain((0..args.kills).map(|_| LeaderChange::Kill));
-    let mut changes = Vec::new();
-    for how in leader_changes {
-        changes.push(leader_change::observe(how, &client, &counts, &streams).await?);
-    }
-    fleet.abort_all();
-    Ok(json!({
-        "sds": args.sds, "sdc": args.sdc,
-        "arrival_ms": arrival.as_millis(), "same_leader": same_leader,
-        "beats": did.heartbeats, "reports": did.reports, "renewals": did.renewals,
-        "map_updates": did.updates, "map_messages": did.messages, "failures": did.failures,
-        "cores": cores.iter().map(|cores| json!((cores * 1000.0).round() / 1000.0)).collect::<Vec<Value>>(),
-        "changes": changes,
-    })
-    .to_string())
+/// What the played processes share.
+struct Fleet {
+    args: FleetArgs,
+    mdms: Vec<Endpoint>,
+    addresses: Addresses,
+    /// That of every device. It rises from one run to the next, as a real device's does with each open.
+    incarnation: u64,
+    map: map::Watcher,
+    /// The newest of any server.
+    attestation: watch::Sender<Attestation>,
+    /// The id of each client's newest token.
+    tokens: Vec<AtomicU64>,
+    has_arrived: Shutdown,
+    is_busy: Shutdown,
+    counts: Counts,
+    streams: Streams,
 }
 
-/// Waits until all simulated servers and clients have their MDM streams up and the startup load has passed.
-async fn settle(streams: &Streams) -> anyhow::Result<()> {
+impl Fleet {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.map.borrow().clone().unwrap_or_default()
+    }
+
+    /// The pool, and the domain, of the server or client with this number.
+    fn pool_name(&self, number: u32) -> String {
+        match number % self.args.pools {
+            0 => "default".to_owned(),
+            index => format!("bench-{index}"),
+        }
+    }
+
+    /// Waits until all heartbeat and map streams are up.
+    async fn settle(&self) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        loop {
+            let without_heartbeat = self.streams.count_without_heartbeat_after(0);
+            let without_watch = self.streams.count_without_watch();
+            if without_heartbeat + without_watch == 0 {
+                return Ok(());
+            }
+            anyhow::ensure!(
+                begun.elapsed() < SETTLE_TIMEOUT,
+                "{without_heartbeat} servers have no heartbeat stream and {without_watch} map watches are missing"
+            );
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+pub(crate) async fn run(args: &FleetArgs, mdms: Vec<Endpoint>) -> anyhow::Result<String> {
+    let client = MdmClient::new("bench-fleet", mdms.clone(), &TlsContext::plaintext());
+    let data = listen("data", &Endpoint::new(&args.host, 0)).await?;
+    let control = listen("control", &Endpoint::new(&args.host, 0)).await?;
+    let addresses = Addresses {
+        data: data.local_addr()?.to_string(),
+        control: control.local_addr()?.to_string(),
+        ..Default::default()
+    };
+    let fleet = Arc::new(Fleet {
+        args: args.clone(),
+        mdms,
+        addresses,
+        incarnation: wall_ms(),
+        map: map::watch(client.clone(), ComponentKind::Unspecified, 0, Shutdown::new()),
+        attestation: watch::Sender::default(),
+        tokens: (0..args.sdc).map(|_| AtomicU64::new(0)).collect(),
+        has_arrived: Shutdown::new(),
+        is_busy: Shutdown::new(),
+        counts: Counts::default(),
+        streams: Streams::new(args.sds, args.sdc),
+    });
+    tokio::spawn(neighbors::serve(Arc::clone(&fleet), data, control));
+    let mut figures = arrive(&fleet, &client).await?;
+    match &args.real {
+        Some(name) => measure_server(&fleet, &client, name, &mut figures).await?,
+        None => measure_mdms(&fleet, &client, &mut figures).await?,
+    }
+    Ok(figures.to_string())
+}
+
+/// Registers the servers, creates the pools on their devices, and registers the clients.
+async fn arrive(fleet: &Arc<Fleet>, client: &MdmClient) -> anyhow::Result<Value> {
+    let args = &fleet.args;
     let begun = Instant::now();
-    while streams.count_without_watch() > 0 || streams.count_without_heartbeat_after(0) > 0 {
-        anyhow::ensure!(
-            begun.elapsed() < SETTLE_TIMEOUT,
-            "{} servers have no heartbeat stream and {} map watches are missing",
-            streams.count_without_heartbeat_after(0),
-            streams.count_without_watch()
-        );
-        tokio::time::sleep(Duration::from_millis(100)).await;
+    let pools: Vec<_> = (0..args.pools).map(|number| fleet.pool_name(number)).collect();
+    for name in &pools {
+        let call = |connection, request| {
+            let create = CreateDomainRequest { request: Some(request), name: name.clone(), if_not_exists: true };
+            async move { AdminClient::new(connection).create_domain(create).await }
+        };
+        client.write(SETUP_TIMEOUTS, call).await.context("create a domain")?;
     }
-    tokio::time::sleep(SETTLE).await;
+    let start_server = async |number| {
+        let server = Server::register(Arc::clone(fleet), number).await.with_context(|| format!("server {number}"))?;
+        tokio::spawn(server.run());
+        anyhow::Ok(())
+    };
+    stream::iter(0..args.sds).map(start_server).buffer_unordered(CONCURRENT_REGISTRATIONS).try_collect::<()>().await?;
+    let mut longest_placement = Duration::ZERO;
+    for name in &pools {
+        let call = |connection, request| {
+            let create = CreatePoolRequest {
+                request: Some(request),
+                name: name.clone(),
+                domain: name.clone(),
+                pg_count: args.pgs,
+                if_not_exists: true,
+                ..Default::default()
+            };
+            async move { AdminClient::new(connection).create_pool(create).await }
+        };
+        let asked = Instant::now();
+        client.write(SETUP_TIMEOUTS, call).await.context("create a pool")?;
+        longest_placement = longest_placement.max(asked.elapsed());
+    }
+    let start_client = async |number| {
+        let client = Client::register(Arc::clone(fleet), number).await.with_context(|| format!("client {number}"))?;
+        tokio::spawn(client.run());
+        anyhow::Ok(())
+    };
+    stream::iter(0..args.sdc).map(start_client).buffer_unordered(CONCURRENT_REGISTRATIONS).try_collect::<()>().await?;
+    let arrival = begun.elapsed();
+    eprintln!("{} servers and {} clients registered in {arrival:.1?}", args.sds, args.sdc);
+    fleet.has_arrived.cancel();
+    fleet.settle().await?;
+    Ok(json!({ "arrival_ms": arrival.as_millis(), "pool_create_ms": longest_placement.as_millis() }))
+}
+
+async fn measure_mdms(fleet: &Fleet, client: &MdmClient, figures: &mut Value) -> anyhow::Result<()> {
+    let volumes = fleet.args.sdc / fleet.args.pools;
+    sleep(WARM_UP.max(fleet.map().usage_interval(volumes as usize))).await;
+    eprintln!("the fleet is idle");
+    figures["idle"] = cost::steady(fleet).await?;
+    fleet.is_busy.cancel();
+    eprintln!("the fleet is busy");
+    figures["busy"] = cost::steady(fleet).await?;
+    figures["new_volumes"] = cost::of_new_volumes(fleet, client).await?;
+    figures["findings"] = leader_change::findings(client).await?;
+    eprintln!("before the changes of the leader: {figures}");
+    let mut changes = Vec::new();
+    for how in &fleet.args.changes {
+        changes.push(leader_change::observe(*how, client, &fleet.counts, &fleet.streams).await?);
+    }
+    figures["changes"] = changes.into();
     Ok(())
 }
 
-/// Returns the CPU seconds that each process has used so far.
-fn processor_times(pids: &[u32]) -> anyhow::Result<Vec<f64>> {
-    pids.iter()
-        .map(|pid| {
-            let stat = fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("process {pid}"))?;
-            // In `/proc/PID/stat` the command name, in brackets, may hold blanks; utime and stime are the 12th and 13th
-            // fields after it, in hundredths of a second on every Linux.
-            let fields = stat.rsplit_once(") ").context("a stat line has a name in brackets")?.1;
-            let ticks: f64 =
-                fields.split(' ').skip(11).take(2).map(|field| field.parse::<f64>().unwrap_or_default()).sum();
-            Ok(ticks / 100.0)
-        })
-        .collect()
+async fn measure_server(fleet: &Arc<Fleet>, client: &MdmClient, name: &str, figures: &mut Value) -> anyhow::Result<()> {
+    let real = fleet.map().sds.values().find(|sds| sds.name == name).cloned().context("no such real server")?;
+    tokio::spawn(neighbors::probe(Arc::clone(fleet), Arc::clone(&real)));
+    sleep(WARM_UP).await;
+    eprintln!("the fleet is idle");
+    figures["idle"] = cost::steady(fleet).await?;
+    let map = fleet.map();
+    let own = map.devices.values().filter(|device| device.sds == real.id);
+    let pgs: Vec<_> = own.flat_map(|device| map.pgs_on(device.id)).collect();
+    // A primary would have excluded a played replica that did not answer as it should.
+    anyhow::ensure!(pgs.iter().all(|pg| pg.in_sync.len() == pg.replicas.len()), "a PG of {name} is degraded");
+    figures["replicas"] = pgs.len().into();
+    figures["new_volumes"] = cost::of_new_volumes(fleet, client).await?;
+    eprintln!("stop the MDMs");
+    tokio::spawn(neighbors::ask_for_attestations(Arc::clone(fleet), real));
+    sleep(WARM_UP).await;
+    figures["grace"] = cost::steady(fleet).await?;
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The request counters of the simulated servers and clients, and the state of their heartbeat and map streams.
+//! The request counters of the played servers and clients, and the state of their heartbeat and map streams.
 
 use std::{
     fmt,
@@ -11,7 +11,7 @@ use std::{
 
 use pflex_proto::pb::ComponentKind;
 
-/// Number of failures of simulated servers and clients that are printed; later ones are only counted.
+/// Number of failures of played servers and clients that are printed; later ones are only counted.
 const MAX_PRINTED_FAILURES: u64 = 8;
 
 #[derive(Default)]
@@ -19,19 +19,25 @@ pub(super) struct Counts {
     pub(super) heartbeats: AtomicU64,
     pub(super) reports: AtomicU64,
     pub(super) renewals: AtomicU64,
+    /// Reports of token usage.
+    pub(super) usage_reports: AtomicU64,
+    /// Reports of a device's space usage.
+    pub(super) censuses: AtomicU64,
     pub(super) full_maps: AtomicU64,
-    /// Messages with cluster map updates that the simulated processes received, and the number of updates in them.
+    /// Messages with cluster map updates that the played processes received, and the number of updates in them.
     pub(super) messages: AtomicU64,
     pub(super) updates: AtomicU64,
     pub(super) failures: AtomicU64,
 }
 
 /// The benchmark's request counters at one moment, or the difference between two moments.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, serde::Serialize)]
 pub(super) struct CountsSnapshot {
     pub(super) heartbeats: u64,
     pub(super) reports: u64,
     pub(super) renewals: u64,
+    pub(super) usage_reports: u64,
+    pub(super) censuses: u64,
     pub(super) full_maps: u64,
     pub(super) messages: u64,
     pub(super) updates: u64,
@@ -39,7 +45,7 @@ pub(super) struct CountsSnapshot {
 }
 
 impl Counts {
-    /// Counts a failure of a simulated server or client, and prints it if it is among the first few.
+    /// Counts a failure of a played server or client, and prints it if it is among the first few.
     pub(super) fn record_failure(&self, who: &str, doing: &str, why: &dyn fmt::Display) {
         if self.failures.fetch_add(1, Ordering::Relaxed) < MAX_PRINTED_FAILURES {
             eprintln!("{who}: {doing}: {why}");
@@ -52,6 +58,8 @@ impl Counts {
             heartbeats: of(&self.heartbeats, before.heartbeats),
             reports: of(&self.reports, before.reports),
             renewals: of(&self.renewals, before.renewals),
+            usage_reports: of(&self.usage_reports, before.usage_reports),
+            censuses: of(&self.censuses, before.censuses),
             full_maps: of(&self.full_maps, before.full_maps),
             messages: of(&self.messages, before.messages),
             updates: of(&self.updates, before.updates),
@@ -66,7 +74,7 @@ pub(super) struct Streams {
     terms: Vec<AtomicU64>,
     servers: Vec<AtomicBool>,
     clients: Vec<AtomicBool>,
-    /// When the first simulated server lost its heartbeat stream to the MDM, since `forget_breaks`.
+    /// When the first played server lost its heartbeat stream to the MDM, since `forget_breaks`.
     first_break: Mutex<Option<Instant>>,
 }
 
@@ -104,7 +112,7 @@ impl Streams {
         self.terms.iter().filter(|last_term| last_term.load(Ordering::Relaxed) <= term).count()
     }
 
-    /// Returns the number of simulated servers and clients that are not receiving cluster map updates.
+    /// Returns the number of played servers and clients that are not receiving cluster map updates.
     pub(super) fn count_without_watch(&self) -> usize {
         self.servers.iter().chain(&self.clients).filter(|is_watching| !is_watching.load(Ordering::Relaxed)).count()
     }
