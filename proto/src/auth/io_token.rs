@@ -11,7 +11,8 @@
 
 use std::fmt;
 
-use ring::hmac;
+use hmac::{Hmac, KeyInit as _, Mac as _};
+use sha2::Sha256;
 
 use crate::{
     codec::{CodecError, Reader, Wire},
@@ -183,7 +184,7 @@ pub enum TokenError {
 #[derive(Clone)]
 pub struct Secret {
     id: KeyId,
-    key: hmac::Key,
+    key: Hmac<Sha256>,
 }
 
 impl fmt::Debug for Secret {
@@ -195,7 +196,7 @@ impl fmt::Debug for Secret {
 impl Secret {
     /// Creates a secret for signing IO tokens from its id and its 32 bytes of key material.
     pub fn new(id: KeyId, bytes: &[u8; KEY_SIZE]) -> Self {
-        Self { id, key: hmac::Key::new(hmac::HMAC_SHA256, bytes) }
+        Self { id, key: keyed(bytes) }
     }
 
     /// Returns the id by which IO tokens name this signing secret.
@@ -213,17 +214,16 @@ impl Secret {
         let mut bytes = token.to_bytes();
         let key = self.token_key(&bytes);
         let signature = self.signature(&bytes);
-        bytes.extend_from_slice(signature.as_ref());
+        bytes.extend_from_slice(&signature);
         (bytes, key)
     }
 
-    fn signature(&self, fields: &[u8]) -> hmac::Tag {
+    fn signature(&self, fields: &[u8]) -> [u8; KEY_SIZE] {
         digest(&self.key, &[TOKEN_DOMAIN, fields])
     }
 
     fn token_key(&self, fields: &[u8]) -> TokenKey {
-        let tag = digest(&self.key, &[TOKEN_KEY_DOMAIN, fields]);
-        TokenKey(tag.as_ref().try_into().expect("HMAC-SHA256 is 32 bytes"))
+        TokenKey(digest(&self.key, &[TOKEN_KEY_DOMAIN, fields]))
     }
 }
 
@@ -242,11 +242,7 @@ pub fn verify(signed: &[u8], secrets: &[Secret]) -> Result<(Token, TokenKey), To
         return Err(TokenError::BadSignature);
     }
     let secret = secrets.iter().find(|secret| secret.id == token.key).ok_or(TokenError::UnknownKey(token.key))?;
-    let mut context = hmac::Context::with_key(&secret.key);
-    context.update(TOKEN_DOMAIN);
-    context.update(fields);
-    let computed = context.sign();
-    if !equal_in_constant_time(computed.as_ref(), signature) {
+    if !equal_in_constant_time(&secret.signature(fields), signature) {
         return Err(TokenError::BadSignature);
     }
     Ok((token, secret.token_key(fields)))
@@ -285,14 +281,13 @@ impl TokenKey {
         let mut binding = Vec::with_capacity(64);
         generation.encode(&mut binding);
         device.encode(&mut binding);
-        let tag = digest(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), &[SESSION_DOMAIN, nonce, &binding]);
-        SessionKey(hmac::Key::new(hmac::HMAC_SHA256, tag.as_ref()))
+        SessionKey(keyed(&digest(&keyed(&self.0), &[SESSION_DOMAIN, nonce, &binding])))
     }
 }
 
 /// Computes and verifies the MACs of one IO session's requests.
 #[derive(Clone)]
-pub struct SessionKey(hmac::Key);
+pub struct SessionKey(Hmac<Sha256>);
 
 impl fmt::Debug for SessionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -304,7 +299,7 @@ impl SessionKey {
     /// Computes a request's MAC. `header` is from `frame::encode_frame_with` or `frame::mac_header`; `body` has no MAC.
     pub fn mac(&self, header: &[u8; MAC_HEADER_SIZE], body: &[u8]) -> [u8; MAC_SIZE] {
         let tag = digest(&self.0, &[header, body]);
-        tag.as_ref()[..MAC_SIZE].try_into().expect("16 of 32 bytes")
+        tag[..MAC_SIZE].try_into().expect("16 of 32 bytes")
     }
 
     /// Appends an IO request and its MAC under the session key to `out`; for `frame::encode_frame_with`.
@@ -332,12 +327,16 @@ pub fn decode_unverified<T: Wire>(body: &[u8]) -> Result<T, CodecError> {
     T::from_bytes(message)
 }
 
-fn digest(key: &hmac::Key, parts: &[&[u8]]) -> hmac::Tag {
-    let mut context = hmac::Context::with_key(key);
+fn keyed(key: &[u8; KEY_SIZE]) -> Hmac<Sha256> {
+    Hmac::new_from_slice(key).expect("HMAC takes a key of any length")
+}
+
+fn digest(key: &Hmac<Sha256>, parts: &[&[u8]]) -> [u8; KEY_SIZE] {
+    let mut mac = key.clone();
     for part in parts {
-        context.update(part);
+        mac.update(part);
     }
-    context.sign()
+    mac.finalize().into_bytes().into()
 }
 
 /// Compares in a time that does not depend on where the slices differ, to prevent timing attacks.
@@ -376,6 +375,27 @@ mod tests {
     fn a_signed_token_verifies_and_both_sides_derive_the_same_key() {
         let (signed, key) = secret(1, 7).sign(&token());
         assert_eq!(verify(&signed, &[secret(1, 7)]), Ok((token(), key)));
+    }
+
+    /// Releases up to 0.6.0 compute these with `ring`.
+    #[test]
+    fn signatures_and_macs_are_those_of_earlier_releases() {
+        let by_ring = |key: &[u8], parts: &[&[u8]]| {
+            ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key), &parts.concat()).as_ref().to_vec()
+        };
+        let fields = token().to_bytes();
+        let (signed, key) = secret(token().key.get(), 7).sign(&token());
+        assert_eq!(signed[fields.len()..], by_ring(&[7; KEY_SIZE], &[TOKEN_DOMAIN, &fields]));
+        assert_eq!(key.0[..], by_ring(&[7; KEY_SIZE], &[TOKEN_KEY_DOMAIN, &fields]));
+        let generation = Generation { boot: 1, counter: 2, process: token().process };
+        let binding = [generation.to_bytes(), DeviceId(3).to_bytes()].concat();
+        let session = by_ring(&key.0, &[SESSION_DOMAIN, &[5; 16], &binding]);
+        let header = [6; MAC_HEADER_SIZE];
+        for length in 0..200 {
+            let body = vec![8; length];
+            let mac = key.session_key(&[5; 16], &generation, DeviceId(3)).mac(&header, &body);
+            assert_eq!(mac, by_ring(&session, &[&header, &body])[..MAC_SIZE]);
+        }
     }
 
     #[test]
