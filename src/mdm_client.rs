@@ -166,16 +166,21 @@ impl Session {
         self.admin(Freshness::Linearizable).await
     }
 
+    /// Returns the caller's name and project, if it is confined to one.
+    pub(crate) async fn confinement(&self, what: &str) -> Result<Option<(String, String)>, Failure> {
+        match mdm_read!(self, what, Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {})) {
+            Ok(caller) if !caller.project.is_empty() => Ok(Some((caller.name, caller.project))),
+            // MDMs without users have no projects either.
+            Err(failure) if !failure.is_unimplemented() => Err(failure),
+            Ok(_) | Err(_) => Ok(None),
+        }
+    }
+
     /// Refuses a project's credential. A command that acts on an object's absence needs this: the lists that a project
     /// gets lack all servers, and the clients and volumes of others.
     pub(crate) async fn require_whole_cluster(&self, what: &str) -> Result<(), Failure> {
-        let caller = match mdm_read!(self, what, Freshness::Linearizable, Users.who_am_i(WhoAmIRequest {})) {
-            Ok(caller) if !caller.project.is_empty() => caller,
-            // MDMs without users have no projects either.
-            Err(failure) if !failure.is_unimplemented() => return Err(failure),
-            Ok(_) | Err(_) => return Ok(()),
-        };
-        let why = format!("{what}: {} sees only project {}, not the whole cluster", caller.name, caller.project);
+        let Some((caller, project)) = self.confinement(what).await? else { return Ok(()) };
+        let why = format!("{what}: {caller} sees only project {project}, not the whole cluster");
         let remedy = if saved_logins::given_key().is_some() { "unset PFLEX_TOKEN" } else { "run `pflex logout` first" };
         Err(Failure::new(Exit::NotAllowed, why).remedy(remedy))
     }

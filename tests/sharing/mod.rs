@@ -2,6 +2,7 @@
 //! name.
 
 mod audit;
+mod boundaries;
 mod front_ends;
 mod hidden_objects;
 mod http_routes;

@@ -18,7 +18,7 @@ pub(in crate::cli) struct ClaimChoice {
     /// The same for all claims in this Kubernetes namespace.
     #[arg(long, conflicts_with_all = ["claim", "volume"])]
     namespace: Option<String>,
-    /// Only backups of this project's volumes.
+    /// Only backups of this project's volumes. A restore takes only those.
     #[arg(long, add = NameKind::Projects.candidates())]
     project: Option<String>,
 }
@@ -27,6 +27,25 @@ impl ClaimChoice {
     /// Returns the names of the chosen volumes in a backup.
     pub(super) fn volumes<'a>(&'a self, backup: &'a Backup) -> impl Iterator<Item = &'a String> {
         self.claims(backup).map(|(_, volume)| &volume.name)
+    }
+
+    pub(super) const fn names_project(&self) -> bool {
+        self.project.is_some()
+    }
+
+    /// Confines a restore to the volumes of the chosen project. Without `names`, it takes all of them.
+    pub(super) fn confine(&self, backup: &Backup, names: &mut Vec<(String, String)>) -> Result<(), Failure> {
+        let Some(project) = &self.project else { return Ok(()) };
+        let own = || backup.volumes.iter().filter(|volume| volume.project == *project).map(|volume| &volume.name);
+        if names.is_empty() {
+            names.extend(own().map(|name| (name.clone(), name.clone())));
+        }
+        let lacking = match names.iter().find(|(old, _)| own().all(|name| name != old)) {
+            Some((old, _)) => format!("volume {old}"),
+            None if names.is_empty() => "volume".to_owned(),
+            None => return Ok(()),
+        };
+        Err(Failure::new(Exit::NotFound, format!("backup {} has no {lacking} of project {project}", backup.id)))
     }
 
     pub(super) fn admits(&self, backup: &Backup) -> bool {

@@ -249,18 +249,20 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
     // Kubernetes finds a claim's volume by its id, so any name will do.
     let may_rename = backup.claims.describe().is_some() && renamings.is_empty() && !in_place;
     let catalog = Catalog::open(env, &choice)?;
-    let (id, volume) = match backup.claims.describe() {
-        None => (catalog.resolve(&backup).await?, backup.volume.clone()),
-        Some(chosen) => {
-            let found = catalog.find(&backup).await?;
-            let volumes: Vec<String> = backup.claims.volumes(&found).cloned().collect();
+    let needs_content = backup.claims.describe().is_some() || backup.claims.names_project();
+    let found = if needs_content { Some(catalog.find(&backup).await?) } else { None };
+    let (id, volume) = match (&found, backup.claims.describe()) {
+        (None, _) => (catalog.resolve(&backup).await?, backup.volume.clone()),
+        (Some(found), None) => (found.id.clone(), backup.volume.clone()),
+        (Some(found), Some(chosen)) => {
+            let volumes: Vec<String> = backup.claims.volumes(found).cloned().collect();
             if volumes.is_empty() {
                 return Err(Failure::new(Exit::NotFound, format!("backup {} has no volume of {chosen}", found.id)));
             }
             if renamings.is_empty() {
                 renamings.extend(volumes.iter().map(|name| (name.clone(), name.clone())));
             }
-            (found.id, <[String; 1]>::try_from(volumes).ok().map(|[only]| only))
+            (found.id.clone(), <[String; 1]>::try_from(volumes).ok().map(|[only]| only))
         }
     };
     if let Some((reader, file)) = catalog.reader(&id).await?.zip(file) {
@@ -274,6 +276,9 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
     if let Some(volume) = backup.volume.as_ref().filter(|_| !backup.is_latest() && renamings.is_empty()) {
         return Err(Failure::new(Exit::Usage, "--volume selects a backup, not the volumes to restore")
             .remedy(format!("to restore only that volume, give --as {volume}")));
+    }
+    if let Some(found) = &found {
+        backup.claims.confine(found, &mut renamings)?;
     }
     let mut names = HashMap::new();
     for (old, new) in renamings {

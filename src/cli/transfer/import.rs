@@ -159,14 +159,21 @@ async fn create(
 }
 
 /// Finds the base snapshot of an incremental export, or its newest imported copy. A snapshot that was made writable may
-/// have changed and is skipped.
+/// have changed and is skipped. So is one of another project than the caller's, because that would get the clone.
 async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> {
     let imported = volumes_where(session, |it| it.import_origin.as_ref() == Some(&base.id)).await?;
     let fits =
         |snapshot: &Volume| snapshot.frozen && (imported.contains(&snapshot.id) || origin(snapshot).id == base.id);
-    let candidates = snapshot::list(session, FRESH, "", None).await?.into_iter().filter(fits);
+    let project = session.confinement("find the base snapshot").await?.map(|(_, project)| project).unwrap_or_default();
+    let all = snapshot::list(session, FRESH, "", None).await?.into_iter().filter(fits);
+    let (own, foreign): (Vec<_>, Vec<_>) = all.partition(|snapshot| snapshot.project == project);
+    if let ([], [other, ..]) = (own.as_slice(), foreign.as_slice()) {
+        let why = format!("the export is incremental to {}, which only project {} has", base.name, other.project);
+        return Err(Failure::new(Exit::Conflict, why)
+            .remedy("import it with that project's key, or name the base's export file before this one"));
+    }
     // Prefer the snapshot of a finished import: those of a running one may be deleted at any moment.
-    candidates.max_by_key(|snapshot| !snapshot.name.starts_with(PREFIX)).ok_or_else(|| {
+    own.into_iter().max_by_key(|snapshot| !snapshot.name.starts_with(PREFIX)).ok_or_else(|| {
         Failure::new(
             Exit::Conflict,
             format!("the export is incremental to {}, which this cluster does not have as a snapshot", base.name),

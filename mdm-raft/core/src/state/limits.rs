@@ -160,6 +160,8 @@ pub const MAX_PROJECT_PROTECTION_MS: u64 = 30 * 86_400_000;
 
 /// Maximum number of unexpired join tokens of one project, so that no project can fill their table.
 pub const MAX_PROJECT_JOIN_TOKENS: usize = MAX_JOIN_TOKENS / 4;
+/// Likewise for the unfinished backup jobs, above which a project's credential starts no more.
+pub const MAX_PROJECT_BACKUP_JOBS: usize = MAX_BACKUP_JOBS / 4;
 
 /// Maximum number of user accounts.
 pub const MAX_USERS: usize = 1_024;

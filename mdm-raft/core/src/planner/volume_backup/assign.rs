@@ -1,5 +1,7 @@
 //! Gives queued backup jobs to workers, moves the jobs of a worker that is gone, and fails jobs that can never run.
 
+use std::collections::BTreeMap;
+
 use pflex_proto::ids::SdcId;
 
 use crate::{
@@ -25,12 +27,19 @@ pub enum Presence {
     Gone,
 }
 
-/// Returns the next change to the jobs, oldest job first. The caller applies it before it asks again.
+/// Returns the next change to the jobs: first those of the project with the fewest running ones, and of these the
+/// oldest. The caller applies it before it asks again.
 pub fn next_action(state: &State, presence: impl Fn(TargetId, SdcId) -> Presence) -> Option<Action> {
     if state.is_recovering() {
         return None;
     }
-    state.backups().all_backup_jobs().find_map(|job| {
+    let mut jobs = Vec::from_iter(state.backups().all_backup_jobs());
+    let mut running: BTreeMap<&str, usize> = BTreeMap::new();
+    for job in jobs.iter().filter(|job| job.worker.is_some()) {
+        *running.entry(&job.project).or_default() += 1;
+    }
+    jobs.sort_by_key(|job| running.get(job.project.as_str()).copied());
+    jobs.into_iter().find_map(|job| {
         let needs_worker = match job.worker {
             None => match state.backups().backup_job_wait(job) {
                 Some(JobWait::Impossible(why)) => return Some(fail(job, why)),

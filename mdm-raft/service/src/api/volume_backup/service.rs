@@ -132,9 +132,10 @@ impl Backups for Api {
                 .or_insert(0);
             *bytes = stored.data_bytes.saturating_add(*bytes);
             replaced.extend(existing.as_ref().map(|it| it.id));
-            // A volume's own backup has its data key, also after a rotation.
+            // A volume's own backup has its data key and its project, even if those have changed since.
             if let Some(volume) = existing.filter(|it| is_own && it.id.get() == stored.volume_id) {
                 stored.wrapped_key = volume.wrapped_key;
+                stored.project = volume.project;
             }
         }
         let project = backup.volumes.first().map_or("", |volume| &volume.project);

@@ -17,7 +17,7 @@ use crate::{
         Scope, State,
         apply::{CommandRejection, validate},
         feature,
-        limits::MAX_PROJECT_PROTECTION_MS,
+        limits::{MAX_PROJECT_BACKUP_JOBS, MAX_PROJECT_PROTECTION_MS},
         model::{BarrierId, Entity, JobId, JoinTokenId},
     },
 };
@@ -31,6 +31,11 @@ struct Access<'a> {
 }
 
 impl feature::Projects {
+    /// Whether the rules apply that release 0.6.0 lacks. Its MDMs would accept what the others refuse.
+    pub(in crate::state::apply) fn are_sealed(&self) -> bool {
+        self.has_content_checks()
+    }
+
     /// Refuses a command that reaches beyond the project that it is confined to.
     pub(in crate::state::apply) fn authorize(&self, command: &Command) -> Verdict {
         let Some(body) = command.body.as_ref().filter(|_| !command.project.is_empty()) else { return Ok(()) };
@@ -82,8 +87,8 @@ impl Access<'_> {
             | Body::UnmapVolume(_)
             | Body::UndeleteVolume(_)
             | Body::ThawSnapshot(_)
-            | Body::DeletePolicy(_)
-            | Body::FollowPolicy(_) => self.own_references(body),
+            | Body::DeletePolicy(_) => self.own_references(body),
+            Body::FollowPolicy(follow) => self.own_references(body).and(self.may_leave_schedule(&follow.volume)),
             Body::ChangePolicy(change) => self.own_references(body).and(self.unless(change.secure())),
             Body::ProtectSnapshot(protect) => self.own_references(body).and(self.may_protect(protect.for_ms)),
             Body::BeginCut(begin) => self
@@ -111,7 +116,7 @@ impl Access<'_> {
                 Some(token) if self.scope.sees(&token.project) => Ok(()),
                 Some(_) | None => Err(not_found(format!("join token {}", delete.id))),
             },
-            Body::Backup(command) => self.check_backup(command),
+            Body::Backup(command) => self.check_backup(command).and(self.check_share_of_jobs(command)),
             Body::Nvme(proto::NvmeCommand { action: Some(Nvme::CreateHost(create)) }) => self.unless(!create.by_policy),
             Body::Nvme(proto::NvmeCommand { action: Some(Nvme::RetireNamespace(retire)) }) => {
                 match self.owns(EntityKind::Sdc, retire.host_id.into())
@@ -149,6 +154,28 @@ impl Access<'_> {
             Some(Backup::RemoveSchedule(remove)) => self.own(EntityKind::Schedule, &remove.schedule),
             _closed => self.unless(true),
         }
+    }
+
+    /// A schedule from outside may be the platform's, which backs the volume up.
+    fn may_leave_schedule(&self, volume: &str) -> Verdict {
+        let schedule = self.scope.volume(self.state, volume).and_then(|volume| volume.policy);
+        if schedule.is_none_or(|id| self.owns(EntityKind::Schedule, id.0)) || !self.state.projects().are_sealed() {
+            return Ok(());
+        }
+        let what = "it is on a schedule from outside the project; only an administrator can take it off that";
+        Err(CommandRejection::new(ErrorCode::NotAllowed, format!("volume {volume}"), what))
+    }
+
+    fn check_share_of_jobs(&self, command: &proto::BackupCommand) -> Verdict {
+        let starts_job = matches!(
+            command.action,
+            Some(Backup::StartBackup(_) | Backup::StartRestore(_) | Backup::StartVerifyOrDelete(_))
+        );
+        let own = self.state.backups().all_backup_jobs().filter(|job| job.project == self.scope.0);
+        if starts_job && own.count() >= MAX_PROJECT_BACKUP_JOBS && self.state.projects().are_sealed() {
+            return Err(validate::limit("backup", MAX_PROJECT_BACKUP_JOBS, "unfinished backup jobs of one project"));
+        }
+        Ok(())
     }
 
     /// An empty name is an omitted field, or is refused by the command's handler.

@@ -115,6 +115,11 @@ impl feature::Backups {
         if volume.frozen {
             return refuse(ErrorCode::Precondition, "it is a read-only snapshot");
         }
+        // Any project may take the name of a deleted volume. A request with another name has chosen this volume.
+        if volume.name == stored.name && volume.project != stored.project && self.projects().are_sealed() {
+            let what = "the backup has a volume of this name from another project; restore that as a new volume";
+            return refuse(ErrorCode::Precondition, what);
+        }
         if self.mappings_of(volume.id).next().is_some() {
             return refuse(ErrorCode::InUse, "it is mapped; stop its application and unmap it first");
         }

@@ -4,6 +4,7 @@ use super::*;
 use crate::{
     command::ErrorCode,
     state::{
+        limits::MAX_PROJECT_BACKUP_JOBS,
         model::TokenMode,
         tests::{
             health::content_checks,
@@ -133,4 +134,41 @@ fn a_restore_in_place_reserves_its_growth_in_the_quota() {
     start(&mut world, Action::StartRestore(restore).into());
     let create = crate::command::Command::internal(0, create_volume("more", GIB)).in_project("shop".into());
     assert_eq!(world.command(&create).error().map(|it| it.code()), Some(ErrorCode::NoCapacity));
+}
+
+#[test]
+fn a_restore_in_place_does_not_take_another_projects_volume_of_the_same_name() {
+    let mut world = cluster();
+    world.ok(content_checks::begin());
+    create_project(Default::default(), &["v", "w"]).into_iter().for_each(|body| drop(world.ok(body)));
+    let mut stored = manifest(&back_up(&mut world, &["v"])).unwrap();
+    stored.volumes[0].wrapped_key.clear();
+    let mut in_place = |project: &str, name: &str| {
+        stored.volumes[0].project = project.into();
+        let names = [("v".to_owned(), name.to_owned())].into();
+        let restore =
+            proto::StartRestore { manifest: Some(stored.clone()), names, in_place: true, ..Default::default() };
+        Body::from(Action::StartRestore(restore))
+    };
+    for project in ["bank", ""] {
+        assert_eq!(world.refused(in_place(project, "v")), ErrorCode::Precondition);
+    }
+    start(&mut world, in_place("shop", "v"));
+    start(&mut world, in_place("bank", "w"));
+}
+
+#[test]
+fn one_project_has_a_share_of_the_jobs_and_does_not_hold_up_the_others() {
+    let mut world = cluster();
+    world.ok(content_checks::begin());
+    create_project(Default::default(), &["v"]).into_iter().for_each(|body| drop(world.ok(body)));
+    let of_shop = back_up(&mut world, &["v"]);
+    let of_platform = back_up(&mut world, &["w"]);
+    let verify = crate::command::Command::internal(0, verify_or_delete(&of_shop, false)).in_project("shop".into());
+    let refusals: Vec<_> = (0..=MAX_PROJECT_BACKUP_JOBS)
+        .filter_map(|number| Some((number, world.command(&verify).error()?.code())))
+        .collect();
+    assert_eq!(refusals, [(MAX_PROJECT_BACKUP_JOBS, ErrorCode::Limit)]);
+    let last = start(&mut world, restore(manifest(&of_platform), &[("w", "x")]));
+    assert!(assign(&mut world).contains(&last));
 }
