@@ -32,7 +32,7 @@ struct Access<'a> {
 
 impl feature::Projects {
     /// Whether the rules apply that release 0.6.0 lacks. Its MDMs would accept what the others refuse.
-    pub(in crate::state::apply) fn are_sealed(&self) -> bool {
+    pub(in crate::state::apply) fn has_boundary_rules(&self) -> bool {
         self.has_content_checks()
     }
 
@@ -159,7 +159,9 @@ impl Access<'_> {
     /// A schedule from outside may be the platform's, which backs the volume up.
     fn may_leave_schedule(&self, volume: &str) -> Verdict {
         let schedule = self.scope.volume(self.state, volume).and_then(|volume| volume.policy);
-        if schedule.is_none_or(|id| self.owns(EntityKind::Schedule, id.0)) || !self.state.projects().are_sealed() {
+        if schedule.is_none_or(|id| self.owns(EntityKind::Schedule, id.0))
+            || !self.state.projects().has_boundary_rules()
+        {
             return Ok(());
         }
         let what = "it is on a schedule from outside the project; only an administrator can take it off that";
@@ -172,7 +174,7 @@ impl Access<'_> {
             Some(Backup::StartBackup(_) | Backup::StartRestore(_) | Backup::StartVerifyOrDelete(_))
         );
         let own = self.state.backups().all_backup_jobs().filter(|job| job.project == self.scope.0);
-        if starts_job && own.count() >= MAX_PROJECT_BACKUP_JOBS && self.state.projects().are_sealed() {
+        if starts_job && own.count() >= MAX_PROJECT_BACKUP_JOBS && self.state.projects().has_boundary_rules() {
             return Err(validate::limit("backup", MAX_PROJECT_BACKUP_JOBS, "unfinished backup jobs of one project"));
         }
         Ok(())

@@ -116,7 +116,7 @@ impl feature::Backups {
             return refuse(ErrorCode::Precondition, "it is a read-only snapshot");
         }
         // Any project may take the name of a deleted volume. A request with another name has chosen this volume.
-        if volume.name == stored.name && volume.project != stored.project && self.projects().are_sealed() {
+        if volume.name == stored.name && volume.project != stored.project && self.projects().has_boundary_rules() {
             let what = "the backup has a volume of this name from another project; restore that as a new volume";
             return refuse(ErrorCode::Precondition, what);
         }

@@ -140,7 +140,8 @@ fn random_cluster(rng: &mut rand_chacha::ChaCha8Rng) -> (World, u8) {
 
 #[test]
 fn random_clusters_drain_and_rebalance_under_failures() {
-    let (mut moved, mut drained) = (0, 0);
+    let mut moved = 0;
+    let mut drained = 0;
     // Regression seeds. The first drained an empty server that was the only target of another drain; the second ended a
     // protected maintenance during moves.
     for seed in Seeds::half_fixed(12).and(&[7_852_649_413_165_574_974, 1_096_376_937_231_545_360]) {
