@@ -108,7 +108,8 @@ fn typed_methods(descriptors: &FileDescriptorSet) -> String {
             let reply = if method.server_streaming() { format!("tonic::Streaming<{reply}>") } else { reply };
             let lower = |c: char| if c.is_uppercase() { format!("_{}", c.to_ascii_lowercase()) } else { c.into() };
             let name: String = method.name().chars().map(lower).collect();
-            let (name, path) = (&name[1..], format!("/pflex.v1.{}/{}", service.name(), method.name()));
+            let name = &name[1..];
+            let path = format!("/pflex.v1.{}/{}", service.name(), method.name());
             code += &format!("pub const r#{name}: super::Method<{request}, {reply}> = super::Method::new({path:?});\n");
         }
         code += "}\n";

@@ -401,7 +401,8 @@ mod tests {
 
     #[test]
     fn the_ca_is_found_however_the_mdms_are_selected() {
-        let (mut file, dir) = (ContextFile::default(), Path::new("/a"));
+        let mut file = ContextFile::default();
+        let dir = Path::new("/a");
         file.insert("prod", members("a:1,b:1"));
         file.set_ca_dir(&members("b:1"), Some(dir));
         let tls = |file: &ContextFile, mdm: &str| {

@@ -115,7 +115,8 @@ pub(crate) fn complete(named: Vec<Endpoint>) -> Members {
 
 /// Caches a cluster's generation and MDM addresses, as reported by its leader.
 pub(crate) fn remember(id: ClusterId, generation: u64, members: Vec<Endpoint>) {
-    let (mut cache, generation) = (load(), (generation > 1).then_some(ClusterGeneration(generation)));
+    let mut cache = load();
+    let generation = (generation > 1).then_some(ClusterGeneration(generation));
     let is_known = |cluster: &Cluster| cluster.id == id && cluster.mdm == members && cluster.generation == generation;
     if members.is_empty() || cache.clusters.iter().any(is_known) {
         return;
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_context_never_returns_to_the_mdms_from_before_a_restore() {
-        let (id, generation) = (ClusterId::from_bytes([1; 16]), Some(ClusterGeneration(9)));
+        let id = ClusterId::from_bytes([1; 16]);
+        let generation = Some(ClusterGeneration(9));
         let mut cache = MdmCache::default();
         cache.record(id, None, members(&[1, 2, 3]));
         cache.record(id, generation, members(&[3]));

@@ -156,7 +156,9 @@ impl Session {
     pub(crate) fn admin(&self, freshness: Freshness) -> BoxFuture<'_, Result<Admin, Failure>> {
         Box::pin(async move {
             self.log_in().await?;
-            let (mdm, timeouts, trace) = (self.mdm.clone(), self.call_timeouts(), Some(self.trace.0));
+            let mdm = self.mdm.clone();
+            let timeouts = self.call_timeouts();
+            let trace = Some(self.trace.0);
             Ok(Admin { mdm, timeouts, trace, is_dry_run: self.is_dry_run, is_stale: freshness.is_stale() })
         })
     }

@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn the_second_line_has_the_encoding_of_the_first() {
         let two_lines = |bytes: &Vec<u8>| {
-            let (mut lines, mut input) = (Lines::default(), bytes.as_slice());
+            let mut lines = Lines::default();
+            let mut input = bytes.as_slice();
             [lines.next(&mut input).unwrap(), lines.next(&mut input).unwrap()]
         };
         // U+4E0A has a byte that looks like a line feed. The first six encodings end lines with LF or CRLF.

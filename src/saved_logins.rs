@@ -132,7 +132,8 @@ async fn renew(mdm: &MdmClient, timeouts: CallTimeouts, login: &Login) -> RenewO
 /// Returns a token for the console: the user's key or login, else a login that the cluster grants to the OS user who
 /// runs it.
 pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
-    let (mdm, timeouts) = (session.mdm(), session.call_timeouts());
+    let mdm = session.mdm();
+    let timeouts = session.call_timeouts();
     if let Some(token) = token(mdm, timeouts).await? {
         return Ok(token);
     }
@@ -160,7 +161,8 @@ pub(crate) async fn for_console(session: &Session) -> Result<Bearer, Failure> {
 /// Logs in with a one-time code, which the cluster issues to the OS user who runs it, as `pflex up` does for the
 /// browser.
 async fn open_for_console(session: &Session, members: Vec<Endpoint>) -> Result<Login, Failure> {
-    let (what, fresh) = ("log in to the console", Freshness::Linearizable);
+    let what = "log in to the console";
+    let fresh = Freshness::Linearizable;
     let code = mdm_read!(session, what, fresh, Users.create_login_code(CreateLoginCodeRequest {}))?.code;
     let request = LoginRequest { code, ..LoginRequest::default() };
     let reply = mdm_read!(session, what, fresh, Users.login(request))?;

@@ -43,7 +43,8 @@ pub fn stop_on_signal(flag: &'static AtomicBool) {
         let nohup = fs::read_to_string("/proc/self/status").is_ok_and(|status| ignores_hangup(&status));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+            let mut interrupt = signal(SignalKind::interrupt())?;
+            let mut terminate = signal(SignalKind::terminate())?;
             let mut hangup = signal(SignalKind::hangup())?;
             tokio::select! {
                 _ = interrupt.recv() => {}

@@ -92,7 +92,8 @@ impl ConsoleClient {
     /// See [`CallError`].
     pub async fn post(&self, token: &Bearer, path: &str, values: &Value) -> Result<Value, CallError> {
         let request = self.agent.post(self.url_for(path)).header("authorization", format!("Bearer {token}"));
-        let (request, values) = (request.content_type("application/json"), values.to_string());
+        let request = request.content_type("application/json");
+        let values = values.to_string();
         self.parse_response(spawn_blocking(move || read_response(request.send(values)?)).await)
     }
 

@@ -119,7 +119,8 @@ async fn serve(config: MgmtConfig, cluster_tls: TlsContext, shutdown: Shutdown) 
     tracing::info!("the console is at http://{}/", config.listen.wildcard_to_loopback());
     let cookie = format!("pflex_{}", config.listen.port());
     let telemetry = Pages::new({
-        let (monitor, store) = (monitor.clone(), store.clone());
+        let monitor = monitor.clone();
+        let store = store.clone();
         move || health(&monitor.view(), store.is_healthy())
     });
     let tls_proxy = config.tls_proxy;

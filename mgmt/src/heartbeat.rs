@@ -16,7 +16,8 @@ const INTERVAL: Duration = Duration::from_secs(5);
 const DENIED_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor: Monitor) {
-    let (kind, process_id) = (ComponentKind::Mgmt.into(), rand::random::<[u8; 16]>().to_vec());
+    let kind = ComponentKind::Mgmt.into();
+    let process_id = rand::random::<[u8; 16]>().to_vec();
     let register = RegisterRequest {
         kind,
         name: name.clone(),
@@ -28,7 +29,8 @@ pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor:
     };
     let report =
         HealthReport { kind, name, process_id, next_ms: INTERVAL.as_millis() as u64, ..HealthReport::default() };
-    let (caller, mut is_registered) = (Caller::for_console(mdm), false);
+    let caller = Caller::for_console(mdm);
+    let mut is_registered = false;
     loop {
         let result = if is_registered {
             // Stamp each attempt, or the wait for a leader would look like clock skew.

@@ -35,7 +35,8 @@ pub enum HttpsError {
 /// Loads the console's HTTPS configuration from `dir`, first generating a self-signed certificate if there is none.
 pub(crate) fn config(dir: &Path, listen: &Endpoint) -> Result<Https, HttpsError> {
     if !dir.join(SERVER_CERTIFICATE).exists() {
-        let (own, listen) = (host_and_process_info::name(), listen.wildcard_to_loopback());
+        let own = host_and_process_info::name();
+        let listen = listen.wildcard_to_loopback();
         let names = LOOPBACK_NAMES.into_iter().chain([own.as_str(), listen.host().trim_matches(['[', ']'])]);
         let names = names.filter(|name| name.is_ascii() && !name.is_empty()).map(str::to_owned);
         let generated = rcgen::generate_simple_self_signed(names.collect::<Vec<_>>())?;

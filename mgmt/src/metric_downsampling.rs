@@ -88,7 +88,8 @@ const MIN_TREND_S: u64 = 3_600;
 /// Forecasts the seconds until `capacity` is used, from the growth between the first and last point; `None` if usage is
 /// not growing.
 pub(crate) fn seconds_until_full(used: &[Point], capacity: f64) -> Option<u64> {
-    let (first, last) = (used.first()?, used.last()?);
+    let first = used.first()?;
+    let last = used.last()?;
     let passed_s = last.at_s.saturating_sub(first.at_s);
     let per_second = (last.mean - first.mean) / passed_s.max(1) as f64;
     let has_forecast = passed_s >= MIN_TREND_S && per_second > 0.0 && capacity > last.mean;

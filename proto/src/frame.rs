@@ -386,7 +386,8 @@ mod tests {
 
     #[test]
     fn a_trace_context_precedes_the_message() {
-        let (trace, mut bytes) = ([7; 25], Vec::new());
+        let trace = [7; 25];
+        let mut bytes = Vec::new();
         encode_traced_frame(FrameKind::Read, 7, Some(trace), 0, &mut bytes, |_, body| 42_u64.encode(body));
         let header = FrameHeader::parse(&header_of(&bytes)).unwrap();
         let body = &bytes[HEADER_SIZE..];

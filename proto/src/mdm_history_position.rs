@@ -80,7 +80,8 @@ mod tests {
     use super::*;
 
     fn position(generation: u64, revision: u64, mark: u64) -> HistoryPosition {
-        let (generation, revision) = (ClusterGeneration(generation), Revision(revision));
+        let generation = ClusterGeneration(generation);
+        let revision = Revision(revision);
         HistoryPosition { generation, revision, leadership: LeadershipMark(mark) }
     }
 

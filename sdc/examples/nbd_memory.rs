@@ -28,7 +28,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
     // Accept connections on the runtime's threads, as an SDC does, not on this one.
     let serving = runtime.spawn({
-        let (address, exports) = (address.clone(), MemoryExports::default().with("memory", bytes, false));
+        let address = address.clone();
+        let exports = MemoryExports::default().with("memory", bytes, false);
         async move {
             let listener = TcpListener::bind(address).await?;
             println!("{}", listener.local_addr()?);

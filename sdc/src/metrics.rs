@@ -87,10 +87,12 @@ mod tests {
 
     #[tokio::test]
     async fn volume_counters_are_published_as_series() {
-        let (statistics, usage) = (Arc::new(Statistics::default()), Usage::new());
+        let statistics = Arc::new(Statistics::default());
+        let usage = Usage::new();
         let id = VolumeId(4_711);
         let _observer = observe({
-            let (statistics, usage) = (Arc::clone(&statistics), Arc::clone(&usage));
+            let statistics = Arc::clone(&statistics);
+            let usage = Arc::clone(&usage);
             let idle = Usage::new();
             move |readings| {
                 publish_volume(readings, id, &[(&statistics, 2), (&Statistics::default(), 1)]);

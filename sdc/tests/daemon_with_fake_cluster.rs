@@ -78,7 +78,9 @@ impl RunningSdc {
 async fn from_registration_to_bytes_over_nbd_and_a_clean_end() {
     let cluster = FakeCluster::start(2, 1).await;
     let sdc = RunningSdc::start(&cluster).await;
-    let (request, dir, mdm) = (&sdc.registered, &sdc.dir, &sdc.mdm);
+    let request = &sdc.registered;
+    let dir = &sdc.dir;
+    let mdm = &sdc.mdm;
     let addresses = request.addresses.clone().unwrap();
     assert_eq!((request.name.as_str(), request.kind), ("sdc1", pb::ComponentKind::Sdc as i32));
 
@@ -156,7 +158,8 @@ async fn an_internal_volume_is_only_for_the_worker_until_a_rename_makes_it_an_ex
 async fn growth_is_seen_on_reconnect_and_an_unmapped_volume_ends_its_connections() {
     let cluster = FakeCluster::start(2, 1).await;
     let sdc = RunningSdc::start(&cluster).await;
-    let (mdm, address) = (&sdc.mdm, sdc.nbd());
+    let mdm = &sdc.mdm;
+    let address = sdc.nbd();
     let open = async || {
         let stream = tokio::net::TcpStream::connect(&address).await.unwrap();
         nbd::Client::open(stream, "demo", nbd::Form::Structured).await

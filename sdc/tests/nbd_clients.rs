@@ -68,7 +68,8 @@ async fn nbdinfo_reads_size_flags_and_list() {
 async fn nbdcopy_copies_in_and_out() {
     let (uri, _server) = start().await;
     let dir = tempfile::tempdir().unwrap();
-    let (source, back) = (dir.path().join("source"), dir.path().join("back"));
+    let source = dir.path().join("source");
+    let back = dir.path().join("back");
     sample(&source);
     let export = format!("{uri}/demo");
     run("nbdcopy", &["--flush", source.to_str().unwrap(), &export]).await.unwrap();
@@ -86,7 +87,8 @@ async fn qemu_img_converts_and_compares_over_a_unix_socket() {
     let _server = shutdown.drop_guard();
     let source = dir.path().join("source");
     sample(&source);
-    let (source, export) = (source.to_str().unwrap(), format!("nbd+unix:///demo?socket={}", socket.display()));
+    let source = source.to_str().unwrap();
+    let export = format!("nbd+unix:///demo?socket={}", socket.display());
     run("qemu-img", &["convert", "-n", "-f", "raw", "-O", "raw", source, &export]).await.unwrap();
     let compared = run("qemu-img", &["compare", "-f", "raw", "-F", "raw", source, &export]).await.unwrap();
     assert!(compared.contains("identical"), "{compared}");

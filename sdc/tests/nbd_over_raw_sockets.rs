@@ -121,7 +121,8 @@ async fn reads_are_structured_once_agreed_on_also_their_errors() {
     assert_eq!(header, (STRUCTURED_REPLY_MAGIC, chunk::FLAG_DONE, chunk::ERROR));
     assert_eq!(stream.read_u64().await.unwrap(), 6);
     let length = stream.read_u32().await.unwrap();
-    let (code, text_length) = (stream.read_u32().await.unwrap(), stream.read_u16().await.unwrap());
+    let code = stream.read_u32().await.unwrap();
+    let text_length = stream.read_u16().await.unwrap();
     assert_eq!((code, u32::from(text_length)), (ErrorCode::Einval as u32, length - 6));
     let mut text = vec![0; text_length.into()];
     stream.read_exact(&mut text).await.unwrap();

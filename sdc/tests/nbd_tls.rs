@@ -46,8 +46,9 @@ fn uri(port: u16, certificates: &Path) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_with_a_certificate_are_served_and_others_are_not() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, client, foreign_client) =
-        (dir.path().join("server"), dir.path().join("client"), dir.path().join("other"));
+    let server = dir.path().join("server");
+    let client = dir.path().join("client");
+    let foreign_client = dir.path().join("other");
     let ca = TestCa::new();
     ca.sign(&server, "server");
     ca.sign(&client, "client");
@@ -101,7 +102,8 @@ async fn clients_with_a_certificate_are_served_and_others_are_not() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_verification_any_client_is_served_over_tls_alone() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, client) = (dir.path().join("server"), dir.path().join("client"));
+    let server = dir.path().join("server");
+    let client = dir.path().join("client");
     let ca = TestCa::new();
     ca.sign(&server, "server");
     ca.sign(&client, "client");
@@ -120,7 +122,8 @@ async fn without_verification_any_client_is_served_over_tls_alone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_1_2_is_accepted_beside_1_3_and_nothing_older() {
     let dir = tempfile::tempdir().unwrap();
-    let (server, client) = (dir.path().join("server"), dir.path().join("client"));
+    let server = dir.path().join("server");
+    let client = dir.path().join("client");
     let ca = TestCa::new();
     ca.sign(&server, "server");
     ca.sign(&client, "client");

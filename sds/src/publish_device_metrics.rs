@@ -111,7 +111,8 @@ pub(crate) fn publish(server: &Arc<Server>) -> Observer {
     let server = Arc::downgrade(server);
     observe(move |readings| {
         let Some(server) = server.upgrade() else { return };
-        let (devices, now) = (server.devices(), MonotonicTime::now());
+        let devices = server.devices();
+        let now = MonotonicTime::now();
         for device in devices.iter() {
             read(readings, device.own.device, &device.counters);
         }

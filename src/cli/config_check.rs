@@ -34,7 +34,9 @@ pub(super) enum Verb {
 
 pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
     let Verb::Check { files, role, strict } = verb;
-    let (mut exit, mut lines, mut rows) = (Exit::Done, String::new(), Vec::new());
+    let mut exit = Exit::Done;
+    let mut lines = String::new();
+    let mut rows = Vec::new();
     for path in &files {
         let (role, problems) = check(path, &read_text_file::read("configuration", path)?, role);
         let file = path.display().to_string();

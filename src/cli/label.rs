@@ -79,7 +79,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             (kind.into(), name, keys.into_iter().map(|key| (key, String::new())).collect())
         }
         Verb::List { kind, name, view } => {
-            let (kind, name) = (kind.map(Into::into).unwrap_or_default(), name.unwrap_or_default());
+            let kind = kind.map(Into::into).unwrap_or_default();
+            let name = name.unwrap_or_default();
             return view.show(env, async || list(&session, view.freshness(), kind, &name).await).await;
         }
     };

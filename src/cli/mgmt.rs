@@ -35,8 +35,8 @@ pub(super) enum Verb {
 }
 
 pub(super) async fn run(Verb::Remove { name, confirm }: Verb, env: &CommandEnv) -> Result<(), Failure> {
-    let (what, request) =
-        (format!("remove console {name}"), RemoveConsoleRequest { request: None, name: name.clone() });
+    let what = format!("remove console {name}");
+    let request = RemoveConsoleRequest { request: None, name: name.clone() };
     let remove = async |session: &Session| mdm_write!(session, &what, Cluster.remove_console(request));
     if run_confirmed(&env.session()?, confirm, &what, &name, remove).await?.is_some() {
         eprintln!("console {name} is removed");

@@ -113,7 +113,8 @@ enum Kind {
 }
 
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
-    let (session, fresh) = (env.session()?, Freshness::Linearizable);
+    let session = env.session()?;
+    let fresh = Freshness::Linearizable;
     match verb {
         Verb::Create { name, limits, if_not_exists } => {
             let all = if if_not_exists { rows(&session, list_all(fresh)).await? } else { Vec::new() };
@@ -145,8 +146,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Assign { project, objects } => assign(&session, &project, objects).await,
         Verb::Unassign(objects) => assign(&session, "", objects).await,
         Verb::Delete { name, confirm } => {
-            let (what, request) =
-                (format!("delete project {name}"), DeleteRequest { request: None, name: name.clone() });
+            let what = format!("delete project {name}");
+            let request = DeleteRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| mdm_write!(session, &what, Projects.delete(request));
             if run_confirmed(&session, confirm, &format!("remove project {name}"), &name, delete).await?.is_some() {
                 eprintln!("project {name} is deleted");

@@ -31,7 +31,8 @@ pub(crate) struct JoinFlags<'a> {
 impl JoinFlags<'_> {
     /// Returns the flags, as written, with which the configuration in `path` disagrees.
     pub(crate) fn contradicted_by(&self, role: Role, path: &Path) -> Result<Vec<String>, Failure> {
-        let (settings, mut flags) = (Settings::read(role.as_str(), path)?, Vec::new());
+        let settings = Settings::read(role.as_str(), path)?;
+        let mut flags = Vec::new();
         if let Some((given, host)) = self.address.zip(settings.advertised_host())
             && given != host
         {

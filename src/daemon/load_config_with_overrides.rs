@@ -130,8 +130,10 @@ impl Settings {
     pub(super) fn take_common_keys(mut self) -> Result<Self, Problem> {
         self.pid_file = self.take_text(PID_FILE)?.map(PathBuf::from);
         self.networks = self.take_networks().map_err(|why| self.problem(format!("`{NETWORKS}`: {why}")))?;
-        let (certificates, mode) = (self.take_text(TLS_CERTIFICATES)?, self.take_text(TLS_MODE)?);
-        let (data_plane, trust_loopback) = (self.take_text(DATA_PLANE)?, self.take_flag(TRUST_LOOPBACK)?);
+        let certificates = self.take_text(TLS_CERTIFICATES)?;
+        let mode = self.take_text(TLS_MODE)?;
+        let data_plane = self.take_text(DATA_PLANE)?;
+        let trust_loopback = self.take_flag(TRUST_LOOPBACK)?;
         let keys = TlsKeys { certificates, mode, data_plane, trust_loopback };
         (self.tls, self.data_plane) = keys.resolve(self.data_dir().as_deref()).map_err(|why| self.problem(why))?;
         Ok(self)

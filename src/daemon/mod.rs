@@ -120,7 +120,8 @@ pub(crate) fn mdm(mut args: MdmArgs) -> Result<(), Failure> {
     let file: MdmConfigFile = settings.parse()?;
     let name = format!("mdm{}", file.id);
     let config = MdmConfig::try_from(file).map_err(|error| settings.invalid(error))?;
-    let (program, mut restart) = (std::env::current_exe(), false);
+    let program = std::env::current_exe();
+    let mut restart = false;
     let served = serve(&settings, &tls, name, async |shutdown| {
         let ended = pflex_mdm::daemon::run(config, tls.clone(), shutdown).await;
         restart = matches!(ended, Err(DaemonError::Restart));
@@ -151,7 +152,8 @@ pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
-    let (config, name) = (sds_config(&settings)?, settings.parse::<pflex_sds::daemon::ConfigFile>()?.name);
+    let config = sds_config(&settings)?;
+    let name = settings.parse::<pflex_sds::daemon::ConfigFile>()?.name;
     serve(&settings, &tls, name, async |shutdown| {
         let (reload_sender, reload_requests) = tokio::sync::mpsc::channel(1);
         // If the SIGHUP handler cannot be installed, the storage server runs but cannot reload its configuration.

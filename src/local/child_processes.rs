@@ -78,7 +78,8 @@ impl Children {
         cluster_file: &ClusterFile,
     ) -> Result<(), Failure> {
         let failed = |error| Failure::io(format!("start {process}"), error);
-        let (kind, config) = (process.kind.to_string(), layout.config_file(process));
+        let kind = process.kind.to_string();
+        let config = layout.config_file(process);
         let (mut command, log_start) = daemon_command(&kind, &config, layout.log_file(process)).map_err(failed)?;
         if let Some(url) = &cluster_file.otlp {
             command.env("OTEL_EXPORTER_OTLP_ENDPOINT", url);
@@ -231,7 +232,8 @@ mod tests {
     fn the_last_error_line_comes_from_this_run() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let (before, after) = ("INFO started\nerror: data port is taken\nINFO bye\n", "INFO again\n");
+        let before = "INFO started\nerror: data port is taken\nINFO bye\n";
+        let after = "INFO again\n";
         fs::write(&path, format!("{before}{after}")).unwrap();
         assert_eq!(last_error_line(&path, 0).as_deref(), Some("data port is taken"));
         assert_eq!(last_error_line(&path, before.len() as u64).as_deref(), Some("INFO again"));

@@ -136,7 +136,8 @@ impl ClusterFile {
     }
 
     pub(super) fn set_counts(&mut self, counts: Counts) {
-        (self.sds, self.sdc) = (counts.sds, counts.sdc);
+        self.sds = counts.sds;
+        self.sdc = counts.sdc;
         self.added_mdms = counts.mdm.checked_sub(self.mdm).filter(|added| *added > 0);
     }
 

@@ -155,8 +155,10 @@ mod tests {
     #[test]
     fn a_cluster_elsewhere_leaves_local_to_the_default_directory() {
         let home = tempfile::tempdir().unwrap();
-        let (default, other) = (home.path().join("default"), canonical_path(home.path()).join("other"));
-        let (own, others) = (found(&default, 0), found(&other, 100));
+        let default = home.path().join("default");
+        let other = canonical_path(home.path()).join("other");
+        let own = found(&default, 0);
+        let others = found(&other, 100);
         let mut file = ContextFile::default();
         // Older builds overwrote the context `local` with another cluster's MDMs, like this.
         file.set(LOCAL, others.clone());
@@ -168,7 +170,8 @@ mod tests {
     #[test]
     fn a_directory_that_is_gone_has_no_context_and_a_hand_written_one_stays() {
         let home = tempfile::tempdir().unwrap();
-        let (one, two) = (home.path().join("one"), home.path().join("two"));
+        let one = home.path().join("one");
+        let two = home.path().join("two");
         let mut file = ContextFile::default();
         file.insert("prod", mdm("p:1"));
         make_current(&mut file, None, &one, &found(&one, 0));

@@ -35,7 +35,8 @@ pub(super) fn write(layout: &Layout, cluster_file: &ClusterFile, process: Proces
 /// Builds an MDM's configuration. All MDMs list the same store UUIDs, so that each can recognise a replaced store.
 pub(super) fn mdm(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> MdmConfigFile {
     let member = |(process, store): (Process, &StoreUuid)| {
-        let (api, raft) = (layout.port(process, "client API"), layout.port(process, "Raft"));
+        let api = layout.port(process, "client API");
+        let raft = layout.port(process, "Raft");
         MemberFile { id: mdm_id(process), api, raft, store: *store }
     };
     let join = cluster_file.joins(process).then(|| JoinFile {

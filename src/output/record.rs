@@ -229,7 +229,8 @@ impl Record {
     /// Adds the fields of `add`, but hides them from tables unless `is_shown`. All rows of a list must agree on that.
     #[must_use]
     pub(crate) fn shown_if(self, is_shown: bool, add: impl FnOnce(Self) -> Self) -> Self {
-        let (first, mut record) = (self.fields.len(), add(self));
+        let first = self.fields.len();
+        let mut record = add(self);
         if !is_shown {
             record.fields[first..].iter_mut().for_each(|field| field.show = Visibility::Never);
         }

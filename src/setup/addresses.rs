@@ -38,7 +38,8 @@ pub(crate) struct SetArgs {
 
 /// Each step can be repeated, so an interrupted run is simply run again.
 pub(super) fn set(args: SetArgs, options: &Options, trace: Trace) -> Result<(), Failure> {
-    let (networks, timeout) = (checked(&args.addresses)?, options.timeout.unwrap_or(STARTUP_TIMEOUT));
+    let networks = checked(&args.addresses)?;
+    let timeout = options.timeout.unwrap_or(STARTUP_TIMEOUT);
     let address = args.addresses.first().map(|first| first.host.as_str()).unwrap_or_default();
     check_address(address)?;
     let (installation, roles) = configured(args.dir)?;
@@ -182,7 +183,8 @@ async fn move_mdm(
     has_moved: bool,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let (change, started) = (MembershipChange::Add(request), Instant::now());
+    let change = MembershipChange::Add(request);
+    let started = Instant::now();
     loop {
         match change.step(session).await {
             Ok(_) => return Ok(()),
@@ -211,7 +213,8 @@ mod tests {
     #[test]
     fn an_edit_moves_only_this_host_and_keeps_the_comments() {
         let text = "# mine\nmdm = [\"10.0.0.2:8001\", \"10.0.0.21:8001\"]\n[join]\napi = '10.0.0.2:8001' # here\n";
-        let (two, one) = (HostAddresses::parse(&["a", "b=replication"]).unwrap(), HostAddresses::default());
+        let two = HostAddresses::parse(&["a", "b=replication"]).unwrap();
+        let one = HostAddresses::default();
         let moved = edit(text, Some(("10.0.0.2", "a")), &two).unwrap();
         let expected = "# mine\nmdm = [\"a:8001\", \"10.0.0.21:8001\"]\n[join]\napi = 'a:8001' # here\n";
         assert_eq!(moved, format!("networks = [\"a\", \"b=replication\"]\n{expected}"));

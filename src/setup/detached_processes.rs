@@ -47,10 +47,12 @@ pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) ->
         Some(address) => format!("{}:{}", address.host, port.port()),
         None => port.wildcard_to_loopback().to_string(),
     });
-    let (failed, log) = (|error| Failure::io(format!("start the {role}"), error), log_file(dir));
+    let failed = |error| Failure::io(format!("start the {role}"), error);
+    let log = log_file(dir);
     let (mut command, log_start) = local::daemon_command(role.as_str(), config, log.clone()).map_err(failed)?;
     command.arg("--set").arg(format!("{PID_FILE}={}", dir.join("pid").display()));
-    let (mut child, started) = (command.spawn().map_err(failed)?, Instant::now());
+    let mut child = command.spawn().map_err(failed)?;
+    let started = Instant::now();
     let see_log = format!("its log is {}", log.display());
     loop {
         let listens = port.as_ref().is_none_or(|port| TcpStream::connect(port).is_ok());

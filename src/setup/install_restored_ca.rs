@@ -30,7 +30,8 @@ pub(super) fn install(file: &Path) -> Result<(), Failure> {
     }
     let mut changed = false;
     for role in [Role::Sds, Role::Sdc, Role::Mgmt].into_iter().filter(|role| role.system_config().exists()) {
-        let (settings, unit) = (Settings::read(role.as_str(), &role.system_config())?, role.unit());
+        let settings = Settings::read(role.as_str(), &role.system_config())?;
+        let unit = role.unit();
         let Some(dir) = settings.tls_dir() else { continue };
         // Mark certificate renewal as due, so that the daemon gets a certificate from the restored MDM's CA at once.
         for (name, text) in [(RENEWAL_DUE, "0"), (CA_CERTIFICATE, &ca_pem)] {

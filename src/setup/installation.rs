@@ -121,7 +121,8 @@ impl Installation {
 
     /// Has the daemon write its configuration. `words` are the arguments of the command that does so.
     pub(super) fn enrol(&self, role: Role, words: &[String], token: Option<&str>) -> Result<(), Failure> {
-        let (dir, failed) = (self.data_dir(role), |error| Failure::io(format!("set up the {role}"), error));
+        let dir = self.data_dir(role);
+        let failed = |error| Failure::io(format!("set up the {role}"), error);
         if let Self::Services(account) = self {
             account.make_dir(&dir).map_err(failed)?;
         }
@@ -226,8 +227,10 @@ impl Installation {
         trace: Trace,
         call: impl AsyncFnOnce(&Session) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (settings, tls) = (self.settings(Role::Mdm)?, TlsContext::plaintext());
-        let (mut members, own) = (settings.mdms(), Endpoint::new(address, MDM_API_PORT));
+        let settings = self.settings(Role::Mdm)?;
+        let tls = TlsContext::plaintext();
+        let mut members = settings.mdms();
+        let own = Endpoint::new(address, MDM_API_PORT);
         members.extend(Some(own).filter(|own| !members.contains(own)));
         if let Some(dir) = settings.tls_dir() {
             tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;

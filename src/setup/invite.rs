@@ -53,7 +53,8 @@ pub(super) fn run(args: InviteArgs, options: &Options, top: TopTarget, trace: Tr
     let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
     let row = Record::new(&invitation).column("id", "ID", reply.id).column("invitation", "INVITATION", &invitation);
     output::print(&Document::One(row), options.output.unwrap_or(Format::Name))?;
-    let (hosts, ttl) = (if hosts == 1 { "1 host".to_owned() } else { format!("{hosts} hosts") }, format_duration(ttl));
+    let hosts = if hosts == 1 { "1 host".to_owned() } else { format!("{hosts} hosts") };
+    let ttl = format_duration(ttl);
     eprintln!("this admits {hosts} within {ttl}: run `pflex setup join --device DISK` there, and paste it");
     eprintln!("it gives full control of the cluster; `pflex cluster join-token delete {}` revokes it", reply.id);
     Ok(())

@@ -189,7 +189,8 @@ fn set_up_service(
     token: &str,
     options: &Options,
 ) -> Result<(), Failure> {
-    let (config, timeout) = (services.config(role), options.timeout.unwrap_or(STARTUP_TIMEOUT));
+    let config = services.config(role);
+    let timeout = options.timeout.unwrap_or(STARTUP_TIMEOUT);
     if services.has(role)? {
         eprintln!(
             "{} already exists and is left unchanged; the arguments are ignored because this daemon is already \

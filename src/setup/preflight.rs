@@ -124,7 +124,8 @@ pub(super) fn new_devices(
             }
             let total = rustix::fs::statvfs(dir).map_or(0, |found| found.f_blocks.saturating_mul(found.f_frsize));
             if total > 0 && entry.size_bytes > total {
-                let (size, total) = (format_size(entry.size_bytes), format_size(total));
+                let size = format_size(entry.size_bytes);
+                let total = format_size(total);
                 return Err(refused(Exit::Conflict, &format!("{size} does not fit into its file system of {total}"))
                     .remedy("give a smaller --device-size"));
             }
@@ -206,7 +207,8 @@ fn while_accepting<T>(listeners: Vec<TcpListener>, work: impl FnOnce() -> T) -> 
 
 /// The leader read its clock between the question and the answer, so a slow call is never taken for a skew.
 fn check_clock(asked_ms: u64, leader_ms: u64, answered_ms: u64) -> Result<(), Failure> {
-    let (ahead, behind) = (asked_ms.saturating_sub(leader_ms), leader_ms.saturating_sub(answered_ms));
+    let ahead = asked_ms.saturating_sub(leader_ms);
+    let behind = leader_ms.saturating_sub(answered_ms);
     let (skew, side) = if ahead > behind { (ahead, "ahead of") } else { (behind, "behind") };
     if skew <= MAX_CLOCK_SKEW_MS {
         return Ok(());

@@ -53,7 +53,8 @@ impl Origin {
         }
         // The configuration gets its name last. Under this one, it marks the store of a failed run, which never served.
         let dir = installation.data_dir(Role::Mdm);
-        let (config, failed) = (dir.join("mdm.toml.restoring"), |error| Failure::io("restore the MDM", error));
+        let config = dir.join("mdm.toml.restoring");
+        let failed = |error| Failure::io("restore the MDM", error);
         if config.exists() {
             remove_all_in(&dir, &config).map_err(failed)?;
         }

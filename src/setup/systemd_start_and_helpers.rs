@@ -37,7 +37,8 @@ pub(super) fn wait_until_healthy(
     timeout: Duration,
     is_running: impl Fn() -> bool,
 ) -> Result<(), Failure> {
-    let (started, failed) = (Instant::now(), |exit, why: &str| Failure::new(exit, format!("start the {role}: {why}")));
+    let started = Instant::now();
+    let failed = |exit, why: &str| Failure::new(exit, format!("start the {role}: {why}"));
     let Some((_, endpoint)) = settings.listener("api").or_else(|| settings.listener("management")) else {
         return Ok(());
     };

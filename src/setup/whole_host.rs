@@ -138,7 +138,8 @@ pub(super) fn init(args: InitArgs, options: &Options, trace: Trace) -> Result<()
     }
     check_address(&address)?;
     let missing = host.missing(if is_whole { &Role::ALL } else { &[Role::Mdm] });
-    let (devices, console) = (host.new_devices()?, console.unwrap_or_else(default_console));
+    let devices = host.new_devices()?;
+    let console = console.unwrap_or_else(default_console);
     let origin = (restore && missing.contains(&Role::Mdm)).then(|| restore::Origin::find(&devices)).transpose()?;
     preflight::check_cluster(&devices, host.installation.cluster().or(origin.as_ref().map(|it| it.cluster)))?;
     for role in &missing {
@@ -254,7 +255,8 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
 impl Host {
     fn open(args: HostArgs, given: &[HostAddress], options: &Options, trace: Trace) -> Result<Self, Failure> {
         let installation = Installation::find(args.dir.dir.clone())?;
-        let (_lock, timeout) = (installation.lock()?, options.timeout.unwrap_or(STARTUP_TIMEOUT));
+        let _lock = installation.lock()?;
+        let timeout = options.timeout.unwrap_or(STARTUP_TIMEOUT);
         let networks = addresses::for_new_daemons(&installation, given)?;
         Ok(Self { configured: installation.roles()?, installation, args, networks, timeout, trace, _lock })
     }
@@ -416,7 +418,8 @@ impl Host {
     /// Joins a daemon with a token that this host's MDM asks for. A `name` replaces the daemon that has it.
     fn enrol_through_own_mdm(&self, role: Role, address: &str, name: String, words: &[String]) -> Result<(), Failure> {
         let token = self.with_cluster(address, async |session| {
-            let (kind, valid_ms) = (role.kind().into(), OWN_TOKEN_MS);
+            let kind = role.kind().into();
+            let valid_ms = OWN_TOKEN_MS;
             let request =
                 CreateJoinTokenRequest { kind, name, valid_ms, replace: true, ..CreateJoinTokenRequest::default() };
             mdm_write!(session, "create a join token", Joining.create_token(request))
@@ -459,7 +462,8 @@ impl Host {
         place: &Place,
         new_console: Option<Endpoint>,
     ) -> Result<(), Failure> {
-        let (installation, mut roles) = (&self.installation, self.installation.roles()?);
+        let installation = &self.installation;
+        let mut roles = self.installation.roles()?;
         let had_server = self.configured.contains(&Role::Sds);
         if had_server {
             self.add_devices(new_devices)?;
@@ -506,7 +510,8 @@ impl Host {
 
     /// Adds devices to the server's configuration. None is ever removed, because it may hold data.
     fn add_devices(&self, new: &[PathBuf]) -> Result<(), Failure> {
-        let (named, config) = (&self.args.device, self.installation.config(Role::Sds));
+        let named = &self.args.device;
+        let config = self.installation.config(Role::Sds);
         for known in self.installation.settings(Role::Sds)?.devices() {
             if !named.is_empty() && !named.iter().any(|named| is_same_device(named, &known)) {
                 eprintln!("the server keeps {}, which {} lists", known.display(), config.display());
@@ -571,7 +576,8 @@ fn read_invitation(given: Option<&str>) -> Result<String, Failure> {
     let mut text = String::new();
     // The lines of a wrapped invitation are pasted together, so the next one is there at once.
     while io::stdin().read_line(&mut text).map_err(|error| Failure::io("read the invitation", error))? > 0 {
-        let (stdin, wait) = (io::stdin(), Timespec { tv_sec: 0, tv_nsec: 200_000_000 });
+        let stdin = io::stdin();
+        let wait = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
         if poll(&mut [PollFd::new(&stdin, PollFlags::IN)], Some(&wait)).unwrap_or(0) == 0 {
             break;
         }

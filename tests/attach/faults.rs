@@ -35,8 +35,11 @@ struct Load {
 impl Load {
     fn start(file: &Path) -> Self {
         File::create(file).expect("the file is created");
-        let (file, writes, stop) = (open_direct(file), Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
-        let (count, stopped) = (Arc::clone(&writes), Arc::clone(&stop));
+        let file = open_direct(file);
+        let writes = Arc::<AtomicU64>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let count = Arc::clone(&writes);
+        let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             for n in (0..).take_while(|_| !stopped.load(Relaxed)) {
                 assert!(n < LOAD_BLOCKS || has_block(&file, n % LOAD_BLOCKS, n - LOAD_BLOCKS), "before write {n}");
@@ -141,7 +144,8 @@ fn io_outlasts_the_clients_deadline_unless_the_attachment_has_one() {
     stop(&host, "sdc1", Signal::TERM);
     host.up(0);
     host.expect(0, "volume create limited --size 4MiB");
-    let (unlimited, limited) = (host.attach("demo"), open_direct(&host.attach("limited --io-deadline 1s")));
+    let unlimited = host.attach("demo");
+    let limited = open_direct(&host.attach("limited --io-deadline 1s"));
 
     // The state is paused only after a write has waited for several times the client's deadline.
     let write = start_waiting_write(&host, &unlimited);
@@ -157,7 +161,8 @@ fn io_outlasts_the_clients_deadline_unless_the_attachment_has_one() {
 fn a_forced_detach_and_an_unmap_end_waiting_io() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
     let device = host.attach("demo");
-    let (write, holder) = (start_waiting_write(&host, &device), host.holder("demo").unwrap());
+    let write = start_waiting_write(&host, &device);
+    let holder = host.holder("demo").unwrap();
     stop(&host, "sdc1", Signal::KILL);
     host.refuses(4, "volume detach demo", "is open in");
     host.expect(0, "volume detach demo --force");
@@ -227,7 +232,8 @@ fn reports_follow_a_killed_service_and_a_removed_device() {
 fn a_stale_device_is_replaced_and_only_a_persistent_attachment_returns_by_itself() {
     let Some(host) = Host::start(ONE_CLIENT) else { return };
     host.expect(0, "volume create kept --size 4MiB");
-    let (plain, kept) = (host.attach("demo"), host.attach("kept --persistent"));
+    let plain = host.attach("demo");
+    let kept = host.attach("kept --persistent");
     write_block(&open_direct(&kept), 0, 7).unwrap();
     // A container's restart kills the holders too.
     let holders = ["demo", "kept"].map(|volume| host.holder(volume).unwrap());

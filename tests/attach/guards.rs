@@ -43,7 +43,8 @@ fn a_volume_of_another_cluster_is_not_detached() {
     let (Some(host), Some(other)) = (Host::start(SMALL), Host::start(SMALL)) else { return };
     host.expect(0, "volume create db --size 4MiB");
     let device = host.attach("db");
-    let (ours, theirs) = (host.at(8001), other.at(8001));
+    let ours = host.at(8001);
+    let theirs = other.at(8001);
     let id = format!("id:{}", host.json("volume show db -o json")["id"]);
     for name in ["db", &id] {
         host.refuses(0, &format!("volume detach {name} --force --mdm {theirs}"), "not attached");

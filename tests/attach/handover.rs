@@ -61,7 +61,8 @@ fn kill_leader(host: &Host) {
 #[track_caller]
 fn start_waiting_take_over(node: &Node<'_>) -> Child {
     let mut child = node.attach_command("--take-over").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let (lines, mut said) = (BufReader::new(child.stderr.as_mut().unwrap()).lines(), Vec::new());
+    let lines = BufReader::new(child.stderr.as_mut().unwrap()).lines();
+    let mut said = Vec::new();
     let mut lines = lines.map(Result::unwrap).inspect(|line| said.push(line.clone()));
     let waits = lines.any(|line| line.contains("waiting until no server"));
     assert!(waits, "the take-over did not wait, but ended with {:?}: {said:?}", child.wait());
@@ -114,7 +115,8 @@ fn a_live_or_frozen_host_is_fenced_and_its_old_device_never_works_again() {
 #[test]
 fn a_host_that_has_not_noticed_its_revocation_gets_no_device_and_then_a_new_one() {
     let Some(host) = Host::start(TWO_CLIENTS) else { return };
-    let (mdm, config) = (host.at(8001), host.dir().join("sdc1/config.toml"));
+    let mdm = host.at(8001);
+    let config = host.dir().join("sdc1/config.toml");
     let to_mdm = Relay::to(mdm, Vec::new());
     host.kill("sdc1");
     let text = std::fs::read_to_string(&config).unwrap();

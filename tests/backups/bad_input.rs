@@ -18,7 +18,8 @@ const TARGET_KEY: u8 = 0xc3;
 
 #[test]
 fn bad_input_is_refused_and_nothing_secret_is_stored_or_shown() {
-    let (s3, cluster) = (S3Server::start(), Cluster::start());
+    let s3 = S3Server::start();
+    let cluster = Cluster::start();
     wrong_targets_are_refused(&s3, &cluster);
     damage_is_found_and_not_built_on(&s3, &cluster);
     encrypted_data_is_not_readable_in_the_bucket(&s3, &cluster);
@@ -27,7 +28,8 @@ fn bad_input_is_refused_and_nothing_secret_is_stored_or_shown() {
 
 fn wrong_targets_are_refused(s3: &S3Server, cluster: &Cluster) {
     let add = |bucket: &str, secret: &str| {
-        let (endpoint, credentials) = (s3.endpoint(), s3.credentials_file(secret));
+        let endpoint = s3.endpoint();
+        let credentials = s3.credentials_file(secret);
         failure(
             cluster,
             &format!("backup target add bad s3://{bucket}/x --endpoint {endpoint} --credentials-file {credentials}"),
@@ -78,13 +80,15 @@ fn damage_is_found_and_not_built_on(s3: &S3Server, cluster: &Cluster) {
 }
 
 fn encrypted_data_is_not_readable_in_the_bucket(s3: &S3Server, cluster: &Cluster) {
-    let (volume_key, target_key) = (key_file(cluster, 0x5a), key_file(cluster, TARGET_KEY));
+    let volume_key = key_file(cluster, 0x5a);
+    let target_key = key_file(cluster, TARGET_KEY);
     let is_in_bucket = |prefix: &str, wanted: &[u8]| {
         let has = |bytes: &[u8]| memchr::memmem::find(bytes, wanted).is_some();
         s3.list(prefix).iter().any(|(key, _)| has(key.as_bytes()) || has(&s3.get(key)))
     };
     // Compression leaves random bytes as they are, so they can be searched for.
-    let (public, private) = (noise(1, 4 * MIB), noise(2, MIB));
+    let public = noise(1, 4 * MIB);
+    let private = noise(2, MIB);
     assert!(is_in_bucket("plain/", &public[..64]), "the search finds data that is not encrypted");
 
     give_volume_key(cluster, &volume_key);
@@ -103,7 +107,8 @@ fn encrypted_data_is_not_readable_in_the_bucket(s3: &S3Server, cluster: &Cluster
     assert!(failure(cluster, &format!("backup list --url {sealed}")).contains("key"));
     assert!(failure(cluster, &format!("backup list --url {sealed} --key-file {volume_key}")).contains("key"));
     let dir = tempfile::tempdir().unwrap();
-    let (id, image) = (text(&backup, "id"), dir.path().join("payroll.img"));
+    let id = text(&backup, "id");
+    let image = dir.path().join("payroll.img");
     let keys = format!("--key-file {target_key} --volume-key-file {volume_key}");
     cluster
         .expect(0, &format!("backup restore {id} --volume payroll --file {} --url {sealed} {keys}", image.display()));

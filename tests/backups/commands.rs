@@ -19,7 +19,8 @@ fn messages(cluster: &Cluster, status: i32, words: &str) -> String {
 
 #[test]
 fn backups_are_managed_with_a_cluster_and_restored_without_one() {
-    let (cluster, dir) = (Cluster::start_with("--mdm 1 --sds 2 --sdc 1"), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let nas = path("nas");
     fs::create_dir(&nas).unwrap();
@@ -83,7 +84,8 @@ fn backups_are_managed_with_a_cluster_and_restored_without_one() {
 
 #[test]
 fn a_snapshot_waits_for_the_barrier_of_a_backup_instead_of_failing() {
-    let (cluster, dir) = (Cluster::start_with("--mdm 1 --sds 2 --sdc 1"), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
+    let dir = tempfile::tempdir().unwrap();
     cluster.expect(0, &format!("backup target add nas {}", dir.path().display()));
     // The backup's barrier stays open while the servers are stopped.
     let signal_servers = |signal| ["sds1", "sds2"].map(|server| cluster.signal(server, signal));

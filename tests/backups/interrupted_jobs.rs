@@ -71,7 +71,8 @@ fn assert_internal_volumes_are_invisible(cluster: &Cluster) {
 #[test]
 #[ignore = "slow; run by `make test-offsite`"]
 fn jobs_continue_after_their_worker_the_leader_and_the_s3_server_are_killed() {
-    let (mut s3, cluster) = (S3Server::start(), Cluster::start_with("--mdm 3 --sds 2 --sdc 2"));
+    let mut s3 = S3Server::start();
+    let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 2");
     let location = s3.location("site");
     cluster.expect(0, &format!("backup target add offsite {location} --worker sdc1 --worker sdc2 --bandwidth {CRAWL}"));
     let mut db = Model::create(&cluster, "db", DATA + 8 * MIB, "");

@@ -28,7 +28,8 @@ fn element(xml: Option<Vec<u8>>, name: &str) -> Option<String> {
 
 #[test]
 fn locked_backups_outlive_their_deletion_and_restore_as_of_a_time() {
-    let (s3, cluster) = (S3Server::with_object_lock(), Cluster::start_with("--mdm 1 --sds 2 --sdc 1"));
+    let s3 = S3Server::with_object_lock();
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
     cluster.expect(0, &format!("backup target add now {}", s3.location("prod")));
     let mut db = Model::create(&cluster, "db", 4 * MIB, "");
     db.write(&cluster, 0, &sample(1, 2 * MIB));

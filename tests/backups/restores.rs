@@ -25,7 +25,8 @@ fn a_restore_in_place_keeps_a_safety_snapshot_and_later_backups_see_it() {
     let dir = tempfile::tempdir().unwrap();
     let (cluster, mut db) = start(&dir);
     cluster.expect(0, "label set volume db team=shop");
-    let (old, first) = (db.clone(), back_up(&cluster, "db", "nas"));
+    let old = db.clone();
+    let first = back_up(&cluster, "db", "nas");
     db.resize(&cluster, 12 * MIB);
     db.write(&cluster, 3 * MIB, &sample(2, 7 * MIB));
     back_up(&cluster, "db", "nas");

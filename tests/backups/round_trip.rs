@@ -20,7 +20,8 @@ fn is_incremental(backup: &Value) -> bool {
 
 #[test]
 fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gone() {
-    let (s3, cluster) = (S3Server::start(), Cluster::start());
+    let s3 = S3Server::start();
+    let cluster = Cluster::start();
     let add_target = format!("backup target add offsite {}", s3.location("site"));
     cluster.expect(0, &add_target);
     let mut db = Model::create(&cluster, "db", 48 * MIB, "");
@@ -41,7 +42,8 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     wal.write(&cluster, 0, &sample(4, BLOCK));
     let changed = back_up(&cluster, "db wal", "offsite");
     assert!(is_incremental(&changed) && number(&changed, "read_bytes") <= 4 * MIB, "only changes are read: {changed}");
-    let (changed_db, changed_wal) = (db.clone(), wal.clone());
+    let changed_db = db.clone();
+    let changed_wal = wal.clone();
 
     // What a shrink has discarded must not come back from the base when the volume grows again.
     db.resize(&cluster, 16 * MIB + BLOCK);
@@ -75,7 +77,8 @@ fn a_group_restores_from_the_bucket_alone_after_its_base_and_its_cluster_are_gon
     changed_wal.assert_is(&cluster, "old-wal");
 
     let file = tempfile::tempdir().unwrap();
-    let (image, url) = (file.path().join("db.img"), s3.location("site"));
+    let image = file.path().join("db.img");
+    let url = s3.location("site");
     cluster.expect(
         0,
         &format!("backup restore {} --volume db --file {} --url {url}", text(&changed, "id"), image.display()),

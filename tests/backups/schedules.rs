@@ -67,7 +67,8 @@ fn scheduled_backups_are_pruned_and_restore_the_metadata_and_the_volumes() {
     let mut key_file = tempfile::NamedTempFile::new().unwrap();
     key_file.write_all("5a".repeat(32).as_bytes()).unwrap();
     let directory = tempfile::tempdir().unwrap();
-    let (url, key) = (directory.path().display(), format!("--key-file {}", key_file.path().display()));
+    let url = directory.path().display();
+    let key = format!("--key-file {}", key_file.path().display());
     write_static_data(&mut disk(&cluster), CHUNKS);
     cluster.expect(0, &format!("backup target add vault {url} {key} --metadata-every 1m --metadata-keep 1"));
     let first_metadata = only_backup(&cluster, "metadata", &Value::Null);

@@ -135,7 +135,8 @@ fn the_first_change_in_a_new_cluster_on_the_same_ports_works() {
             .expect("the command reads the password");
         assert!(child.wait().expect("the command exits").success(), "{words}");
     }
-    let (dir, offset) = (cluster.dir().display().to_string(), cluster.at(0).port());
+    let dir = cluster.dir().display().to_string();
+    let offset = cluster.at(0).port();
     cluster.expect(0, &format!("down --wipe --yes --dir {dir}"));
     cluster.expect(0, &format!("up --no-mgmt {SMALL} --device-size 1GiB --port-offset {offset} --dir {dir}"));
     cluster.expect(0, "pool create first --domain default");

@@ -58,7 +58,9 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
             serde_json::from_str::<Vec<serde_json::Value>>(&json).expect("a JSON list").len()
         };
         // The client may renew its token between two commands, which adds a row.
-        let (before, csv, after) = (json_rows(), cluster.expect(0, &format!("{words} -o csv")), json_rows());
+        let before = json_rows();
+        let csv = cluster.expect(0, &format!("{words} -o csv"));
+        let after = json_rows();
         assert!(before > 0 || words == "token list", "{words}");
         assert!((before..=after).contains(&csv.lines().skip(1).count()), "{words}: {before} rows in JSON, but {csv}");
     }
@@ -83,7 +85,8 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     // `status` sees a crash before the MDM does. `up` starts only the killed processes, and waits until the new ones
     // answer instead of trusting the MDM's outdated state.
     let untouched = cluster.pid("sds2");
-    let (incarnation, registrations) = (cluster.incarnation("sds1"), cluster.registrations("sdc1"));
+    let incarnation = cluster.incarnation("sds1");
+    let registrations = cluster.registrations("sdc1");
     cluster.kill("sds1");
     cluster.kill("sdc1");
     let screen = cluster.expect(8, "status --check");
@@ -134,7 +137,8 @@ fn a_cluster_is_created_used_crashed_restarted_and_wiped() {
     // vote twice (safety rule S18).
     cluster.kill("mdm1");
     cluster.expect(6, "volume create x --size 4KiB --timeout 1s");
-    let (data, aside) = (cluster.dir().join("mdm1/data"), cluster.dir().join("mdm1/aside"));
+    let data = cluster.dir().join("mdm1/data");
+    let aside = cluster.dir().join("mdm1/aside");
     std::fs::rename(&data, &aside).expect("the store is not in use");
     let output = cluster.run("up --timeout 3s --dir", &[&cluster.dir().display().to_string()]);
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));

@@ -22,7 +22,8 @@ fn down(cluster: &Cluster, flags: &str) {
 #[test]
 fn grafana_joins_a_running_cluster_and_follows_up_and_down() {
     let cluster = Cluster::start_with(SMALL);
-    let (grafana, store) = (cluster.at(3000), cluster.at(8428));
+    let grafana = cluster.at(3000);
+    let store = cluster.at(8428);
     let receiver = Receiver::listen(&[grafana.port(), store.port()]);
     let engine = Engine::install(cluster.home(), "podman");
     let first = cluster.pid("sds1");

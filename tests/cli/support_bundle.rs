@@ -17,7 +17,8 @@ impl Bundle {
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(fs::File::open(path).unwrap()));
         let files = archive.entries().unwrap().map(|entry| {
-            let (mut entry, mut text) = (entry.unwrap(), String::new());
+            let mut entry = entry.unwrap();
+            let mut text = String::new();
             entry.read_to_string(&mut text).unwrap();
             (entry.path().unwrap().display().to_string(), text)
         });
@@ -33,7 +34,8 @@ impl Bundle {
 fn a_bundle_has_everything_reachable_and_no_secret() {
     let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let key = cluster.expect(0, "key create pasted --role monitor -o name");
-    let (config, log) = (cluster.dir().join("sdc1/config.toml"), cluster.dir().join("extra.log"));
+    let config = cluster.dir().join("sdc1/config.toml");
+    let log = cluster.dir().join("extra.log");
     let check = format!("config check {}", config.display());
     assert!(cluster.expect(0, &check).contains("valid for `pflex sdc`"));
     let edited = format!("\u{feff}# hunter2\npassword = \"hunter2\"\n{}", fs::read_to_string(&config).unwrap());

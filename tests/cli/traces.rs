@@ -100,7 +100,8 @@ fn the_trace_of_a_write_reaches_the_journals_of_both_replicas() {
     for n in 0..WRITES {
         disk.write(n % 512 * BLOCK, &block(n), false).expect("the write succeeds");
     }
-    let (deadline, both) = (Instant::now() + TIMEOUT, HashSet::from(["sds1".to_owned(), "sds2".to_owned()]));
+    let deadline = Instant::now() + TIMEOUT;
+    let both = HashSet::from(["sds1".to_owned(), "sds2".to_owned()]);
     while collector.journals_of_a_write().as_ref() != Some(&both) {
         let names: HashSet<_> = collector
             .0

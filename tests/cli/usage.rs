@@ -43,7 +43,8 @@ fn an_mdm_store_is_created_only_once() {
     let sample = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/mdm.toml")).unwrap();
     let here = sample.replace("/var/lib/pflex/mdm", &home.join("mdm1").display().to_string());
     // Nothing listens at this address, as in a new cluster whose MDMs are not running yet.
-    let (config, nowhere) = (home.join("mdm.toml"), format!("127.0.0.1:{}", closed_port()));
+    let config = home.join("mdm.toml");
+    let nowhere = format!("127.0.0.1:{}", closed_port());
     std::fs::write(&config, here.replace("10.0.0.", "127.0.0.").replace("127.0.0.1:8001", &nowhere)).unwrap();
     let init = format!("cluster init --config {}", config.display());
     assert_refused(home, &init, 2, &["`cluster`", "all-zero"]);

@@ -129,7 +129,8 @@ impl Site {
 
     /// Submits a join form, and runs the command that it shows.
     fn join(&mut self, list: &str, number: u8, fields: &[(&str, &str)]) {
-        let (address, dir) = (host(number), self.path(&format!("{list} {number}")));
+        let address = host(number);
+        let dir = self.path(&format!("{list} {number}"));
         let fields = [fields, &[("address", &address), ("data_dir", &dir)]].concat();
         self.submit(&format!("/{list}"), &format!("{list}/join"), &fields, "is not shown again");
         let command = self.browser.script("return document.querySelector('main pre').textContent", &[]);
@@ -152,7 +153,8 @@ impl Site {
 /// Calls the HTTP API: a POST if there is a body, or else a GET. Returns the status and the response's body.
 fn api(key: &str, path: &str, body: Option<Value>) -> (u16, Vec<u8>) {
     let agent = ureq::Agent::from(ureq::Agent::config_builder().http_status_as_error(false).proxy(None).build());
-    let (url, bearer) = (url(&format!("/api/v1/{path}")), format!("Bearer {key}"));
+    let url = url(&format!("/api/v1/{path}"));
+    let bearer = format!("Bearer {key}");
     let mut response = match body {
         Some(body) => {
             agent.post(url).header("Authorization", bearer).content_type("application/json").send(body.to_string())
@@ -193,7 +195,8 @@ fn domains_and_fault_sets(site: &Site) {
 
 fn servers_and_clients_join(site: &mut Site) {
     for (number, fault_set) in [(2, "rack1"), (3, "")] {
-        let (name, disk) = (format!("node{number}"), site.path(&format!("disk{number}")));
+        let name = format!("node{number}");
+        let disk = site.path(&format!("disk{number}"));
         let fields = [("name", &*name), ("devices", &disk), ("device_size", "1GiB"), ("fault_set", fault_set)];
         site.join("servers", number, &fields);
     }
@@ -275,7 +278,8 @@ fn mdm_members(site: &mut Site) {
 }
 
 fn api_roles_and_support_bundle(site: &Site) {
-    let (admin, operator) = (site.key("admin"), site.key("operator"));
+    let admin = site.key("admin");
+    let operator = site.key("operator");
     for (path, body) in [
         ("clients/join", Some(json!({}))),
         ("settings/reset", Some(json!({"setting": "rebuild.delay_ms"}))),
@@ -298,7 +302,8 @@ fn api_roles_and_support_bundle(site: &Site) {
     assert_eq!(status, 200);
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..]));
     let files = archive.entries().unwrap().map(|entry| {
-        let (mut entry, mut text) = (entry.unwrap(), String::new());
+        let mut entry = entry.unwrap();
+        let mut text = String::new();
         entry.read_to_string(&mut text).unwrap();
         (entry.path().unwrap().display().to_string(), text)
     });

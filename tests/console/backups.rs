@@ -210,7 +210,8 @@ fn the_console_backs_up_restores_and_reports_a_lost_worker() {
 
 #[test]
 fn the_console_pairs_fails_over_and_resolves_a_split_brain() {
-    let (east, west) = (Site::start(), Site::start());
+    let east = Site::start();
+    let west = Site::start();
     east.create_written_volume("db");
     let token = between(&east.submit("peers/invite", &[("name", "west")]), "<pre class=\"command\"><code>", "<");
     assert!(!east.page("/peers/west").contains(&token), "the token is shown once");

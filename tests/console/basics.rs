@@ -251,7 +251,8 @@ fn check_time_zone(browser: &Browser, url: &str) {
 #[test]
 fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
-    let (link, url) = (start_console(&cluster), format!("http://{}", cluster.at(5000)));
+    let link = start_console(&cluster);
+    let url = format!("http://{}", cluster.at(5000));
     let browser = Browser::start();
     browser.open(&link);
     browser.wait_for("there is a single point of failure.");
@@ -264,7 +265,8 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     while samples() == json!([]) {
         thread::sleep(Duration::from_millis(100));
     }
-    let (sampled, alerts) = (samples()[0]["at"].clone(), acknowledged(&cluster));
+    let sampled = samples()[0]["at"].clone();
+    let alerts = acknowledged(&cluster);
     assert!(!alerts.is_empty());
 
     // Pause the MDM, so that the restarted web console has nothing to show at first.
@@ -413,7 +415,8 @@ fn start_webhook() -> (SocketAddr, JoinHandle<String>) {
     let received = thread::spawn(move || {
         loop {
             let (mut stream, _) = listener.accept().expect("the console connects");
-            let (mut request_text, mut part) = (String::new(), [0; 4_096]);
+            let mut request_text = String::new();
+            let mut part = [0; 4_096];
             while !request_text.ends_with('}') {
                 let read = stream.read(&mut part).expect("the request is readable");
                 assert!(read > 0, "the request ended early: {request_text}");

@@ -83,7 +83,8 @@ fn each_object_has_its_own_charts() {
     cluster.expect(0, "volume create idle --size 64MiB");
     let output = cluster.run("up --mgmt -o json --dir", &[&cluster.dir().display().to_string()]);
     let up: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let (browser, url) = (Browser::start(), format!("http://{}", cluster.at(5000)));
+    let browser = Browser::start();
+    let url = format!("http://{}", cluster.at(5000));
     browser.open(up["console"].as_str().expect("`up` started a console"));
 
     let busy = [

@@ -28,7 +28,8 @@ impl Plugin {
             ServerOptions { socket: socket.clone(), driver_name: "csi.pflex.io".into(), listen_metrics: None };
         let serving = run(options, Shutdown::new());
         let task = runtime.spawn(async { serving.await.expect("the plugin runs") });
-        let (plugin, started) = (Self { runtime: Some(runtime), socket }, Instant::now());
+        let plugin = Self { runtime: Some(runtime), socket };
+        let started = Instant::now();
         while UnixStream::connect(&plugin.socket).is_err() {
             assert!(!task.is_finished() && started.elapsed() < Duration::from_secs(60), "the plugin does not listen");
             std::thread::sleep(Duration::from_millis(10));

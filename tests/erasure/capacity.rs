@@ -46,7 +46,8 @@ fn the_figures_follow_writes_seals_trims_and_deletions() {
 
     // Nothing is sealed in the background, so whatever is coded was never replicated. A chunk whose holder is slow is
     // replicated, and so is written again here.
-    let (mut db, data) = (Model::create(&cluster, "db", 16 * MIB, ""), noise(1, 8 * MIB));
+    let mut db = Model::create(&cluster, "db", 16 * MIB, "");
+    let data = noise(1, 8 * MIB);
     eventually("whole chunks are coded at once", || {
         db.write(&cluster, 0, &data);
         let is_counted = |row: &Value| number(row, "coded_bytes") + number(row, "unsealed_bytes") == 8 * MIB;
@@ -91,7 +92,9 @@ fn text(length: u64) -> Vec<u8> {
 #[test]
 fn compression_shrinks_text_and_costs_nothing_for_noise() {
     let cluster = Fixture::start("--erasure 2+1 --sds 3", AT_ONCE);
-    let (mut models, mut coded, mut stored) = (Vec::new(), 0, 0);
+    let mut models = Vec::new();
+    let mut coded = 0;
+    let mut stored = 0;
     // Waits until another 2 MiB are sealed, and the pool has grown within these bounds.
     let mut expect_growth = |what: &str, bounds: std::ops::RangeInclusive<u64>| {
         coded += 2 * MIB;
@@ -126,7 +129,8 @@ fn compression_shrinks_text_and_costs_nothing_for_noise() {
     lose(&cluster, "default", &["sds2"], Some(0));
     for model in &models {
         verify(&cluster, model);
-        let (mut disk, mut read) = (open(&cluster, model.name), vec![0; BLOCK as usize]);
+        let mut disk = open(&cluster, model.name);
+        let mut read = vec![0; BLOCK as usize];
         for block in [0, 7, 8, 127, 128, 255, 300, 511] {
             disk.read(block * BLOCK, &mut read).unwrap();
             assert!(read == model.content[(block * BLOCK) as usize..][..read.len()], "block {block} of {}", model.name);
@@ -140,16 +144,15 @@ fn a_full_pool_overwrites_seals_trims_and_deletes() {
     add_coded_pool(&cluster, "small", "2+1", 1..=3);
     let empty = wait_for_pool(&cluster, "small", "its devices have reported", |row| row["writable_bytes"].is_u64());
     let [capacity, left] = ["capacity_bytes", "writable_bytes"].map(|key| number(&empty, key) / MIB);
-    let (mut filler, guest) = (
-        Model::create(&cluster, "filler", (capacity + 16) * MIB, "--pool small"),
-        dense_volume(&cluster, "guest", 16, ""),
-    );
+    let mut filler = Model::create(&cluster, "filler", (capacity + 16) * MIB, "--pool small");
+    let guest = dense_volume(&cluster, "guest", 16, "");
     // Cheaper than new noise, and different for each chunk and pass.
     let source = noise(1, 2 * MIB);
     let data = |pass: u64, chunk: u64, length: u64| &source[(chunk * 1_001 + pass) as usize..][..length as usize];
 
     cluster.configure_client(Some("full_wait_s = 0"));
-    let (mut disk, mut stored) = (open(&cluster, "filler"), 0);
+    let mut disk = open(&cluster, "filler");
+    let mut stored = 0;
     eventually("a write is refused, and status says that the pool is full", || {
         loop {
             assert!(stored < capacity + 16, "the pool takes more than its capacity of {capacity} MiB");
@@ -169,14 +172,16 @@ fn a_full_pool_overwrites_seals_trims_and_deletes() {
     expect_refusal(&cluster, 4, "volume move guest --pool small", &["pool small has", "left"]);
 
     // The replicas of these writes need more than the working space, so they end only if the pool seals.
-    let (mut disk, length) = (open(&cluster, "filler"), MIB - PIECE);
+    let mut disk = open(&cluster, "filler");
+    let length = MIB - PIECE;
     for chunk in 0..stored {
         let new = data(1, chunk, length);
         disk.write(chunk * MIB, new, false).unwrap_or_else(|error| panic!("overwrite of chunk {chunk}: {error}"));
         filler.content[(chunk * MIB) as usize..][..new.len()].copy_from_slice(new);
     }
     wait_for_pool(&cluster, "small", "a part of the overwrites is sealed", |row| {
-        let (coded, unsealed) = (number(row, "coded_bytes"), number(row, "unsealed_bytes"));
+        let coded = number(row, "coded_bytes");
+        let unsealed = number(row, "unsealed_bytes");
         coded + unsealed == stored * MIB && coded > stored * MIB / 4
     });
 

@@ -237,12 +237,14 @@ pub(super) fn touch_every_chunk(cluster: &Cluster, model: &mut Model, seed: u64)
 /// Runs `what` while a thread overwrites and reads random pieces of the volume. Then compares all of it.
 pub(super) fn under_writes<T>(cluster: &Cluster, model: &mut Model, what: impl FnOnce() -> T) -> T {
     let (running, stopped) = mpsc::channel::<()>();
-    let (mut disk, content) = (disk_of(cluster, model.name), &mut model.content);
+    let mut disk = disk_of(cluster, model.name);
+    let content = &mut model.content;
     let result = std::thread::scope(|scope| {
         // Dropped on a panic too, which ends the writer.
         let _running = running;
         scope.spawn(move || {
-            let (mut random, mut read) = (StdRng::seed_from_u64(content[0].into()), vec![0; PIECE as usize]);
+            let mut random = StdRng::seed_from_u64(content[0].into());
+            let mut read = vec![0; PIECE as usize];
             loop {
                 let [to, from] = [(); 2].map(|()| random.random_range(0..content.len() as u64 / PIECE) * PIECE);
                 let data = sample(random.random(), PIECE);

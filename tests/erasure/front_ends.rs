@@ -34,7 +34,8 @@ fn nvme_and_the_library_outlive_the_mdms() {
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume map demo app");
     let client = Client::start(&write_config(cluster)).unwrap().wait(Some(TIMEOUT)).unwrap();
-    let (volume, mut path) = (client.open::<()>("demo").unwrap(), fabric.connect(1));
+    let volume = client.open::<()>("demo").unwrap();
+    let mut path = fabric.connect(1);
     // Each step changes sealed data, and writes to a new chunk.
     let mut step = |chunk: u64| {
         let data = sample(chunk, 2 * PIECE);
@@ -60,7 +61,8 @@ fn nvme_and_the_library_outlive_the_mdms() {
 
 /// Leaves 2 MiB of coded data.
 fn use_nvme(fabric: &Fabric) {
-    let (mut path, mut content) = (fabric.connect(1), sample(1, 2 * MIB));
+    let mut path = fabric.connect(1);
+    let mut content = sample(1, 2 * MIB);
     for (at, chunk) in [0, MIB].into_iter().zip(content.chunks(MIB as usize)) {
         retrying(|| path.io.write(1, at, chunk));
     }
@@ -80,7 +82,8 @@ fn use_library(cluster: &Cluster) {
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume map linked app");
     let client = Client::start(&write_config(cluster)).unwrap().wait(Some(TIMEOUT)).unwrap();
-    let (volume, changed) = (client.open::<()>("linked").unwrap(), sample(3, 2 * PIECE));
+    let volume = client.open::<()>("linked").unwrap();
+    let changed = sample(3, 2 * PIECE);
     volume.execute(Request::Write(ByteOffset(MIB - PIECE), changed.clone().into(), Durability::Stable)).unwrap();
     model.content[(MIB - PIECE) as usize..][..changed.len()].copy_from_slice(&changed);
     let read = volume.execute(Request::Read(ByteRange::new(0, 2 * MIB))).unwrap();
@@ -100,7 +103,8 @@ async fn use_csi(cluster: &Cluster) {
     let condition = driver.status(&id).await.unwrap().volume_condition.unwrap();
     assert!(!condition.abnormal, "{condition:?}");
 
-    let (snapshot, mut restored) = (driver.snapshot("monday", &id).await.unwrap().snapshot_id, claim.clone());
+    let snapshot = driver.snapshot("monday", &id).await.unwrap().snapshot_id;
+    let mut restored = claim.clone();
     touch_every_chunk(cluster, &mut claim, 1);
     driver.create(restore("restored", 16 << 20, &snapshot)).await.unwrap();
     restored.content.resize(16 << 20, 0);

@@ -10,7 +10,8 @@ use crate::kit::{
 #[test]
 fn sealed_data_is_backed_up_restored_and_replicated() {
     let [a, b] = [(); 2].map(|()| Fixture::start("--erasure 2+1 --sds 3", AT_ONCE));
-    let (mut db, target) = (sealed_volume(&a, 4), tempfile::tempdir().unwrap());
+    let mut db = sealed_volume(&a, 4);
+    let target = tempfile::tempdir().unwrap();
     a.expect(0, &format!("backup target add nas {}", target.path().display()));
     let back_up = || {
         a.expect(0, "backup create db --wait --timeout 2m");

@@ -72,10 +72,12 @@ fn a_scrub_repairs_corrupt_shards_and_a_discarded_device_is_rebuilt() {
 
 /// Returns each place on the four servers' devices that has this block.
 fn find(cluster: &Cluster, block: &[u8]) -> Vec<(File, u64)> {
-    let (mut places, mut buffer) = (Vec::new(), vec![0; MIB as usize]);
+    let mut places = Vec::new();
+    let mut buffer = vec![0; MIB as usize];
     for server in 1..=4 {
         let path = cluster.dir().join(format!("sds{server}/device0"));
-        let (file, mut at) = (File::options().read(true).write(true).open(path).unwrap(), 0);
+        let file = File::options().read(true).write(true).open(path).unwrap();
+        let mut at = 0;
         while let Ok(start) = seek(&file, SeekFrom::Data(at)) {
             let length = file.read_at(&mut buffer, start).unwrap();
             let blocks = (start..).step_by(block.len()).zip(buffer[..length].chunks(block.len()));

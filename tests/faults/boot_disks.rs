@@ -38,7 +38,8 @@ fn wait_until_healthy(cluster: &Cluster) {
 
 /// Starts a server that is down, and waits until its first device has been opened again.
 fn start_server(cluster: &Cluster, sds: &str) -> Daemon {
-    let (before, daemon) = (cluster.incarnation(sds), cluster.start_daemon(sds));
+    let before = cluster.incarnation(sds);
+    let daemon = cluster.start_daemon(sds);
     wait_for_devices(cluster, sds, |rows| number(&rows[0], "incarnation") > before && rows[0]["in_service"] == true);
     daemon
 }
@@ -125,7 +126,8 @@ fn converted_and_added_disks_alone_bring_back_volumes_and_snapshots() {
     wait_until_healthy(&cluster);
 
     // Only a disk that is added now learns of the last volume: the catalogs of sds1's first disk are older.
-    let (config, added) = (cluster.dir().join("sds1/config.toml"), cluster.dir().join("sds1/added"));
+    let config = cluster.dir().join("sds1/config.toml");
+    let added = cluster.dir().join("sds1/added");
     let entry = format!("[[device]]\npath = {added:?}\nsize_bytes = \"256MiB\"\npool = \"spare\"\n");
     cluster.expect(0, "pool create spare --domain default --copies 1");
     fs::write(&config, fs::read_to_string(&config).unwrap() + &entry).unwrap();
@@ -160,7 +162,8 @@ fn a_device_with_the_old_layout_waits_for_its_data_directory_beside_one_that_ser
     write_static_data(&mut disk(&cluster), CHUNKS);
     wait_for_reports(&cluster, "data_dir");
     cluster.expect(0, &format!("device convert {} --yes --wait", first_device(&cluster, "sds1")));
-    let (data, aside) = (data_dir(&cluster, "sds1"), cluster.dir().join("aside"));
+    let data = data_dir(&cluster, "sds1");
+    let aside = cluster.dir().join("aside");
     fs::rename(&data, &aside).unwrap();
     wait_for_devices(&cluster, "sds1", |rows| rows[0]["in_service"] == true && rows[1]["in_service"] == false);
 
@@ -207,7 +210,8 @@ fn a_reinstalled_server_does_not_obey_an_mdm_from_before_a_restore() {
     drop(restored);
     lose_boot_disk(&cluster, "sds1");
 
-    let (data, lost) = (data_dir(&cluster, "mdm1"), cluster.dir().join("mdm1/lost"));
+    let data = data_dir(&cluster, "mdm1");
+    let lost = cluster.dir().join("mdm1/lost");
     let swap = || {
         let aside = cluster.dir().join("aside");
         [(&data, &aside), (&lost, &data), (&aside, &lost)].into_iter().for_each(|(a, b)| fs::rename(a, b).unwrap());

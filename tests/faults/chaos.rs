@@ -289,7 +289,8 @@ impl Operation {
 fn answered(round: &Round<'_>, after: u64) -> Vec<Operation> {
     round.journal.flush().expect("the journal is writable");
     let entries = journal::read(&round.cluster.dir().with_file_name(journal::FILE)).expect("the journal exists");
-    let (mut open, mut done) = (BTreeMap::new(), Vec::new());
+    let mut open = BTreeMap::new();
+    let mut done = Vec::new();
     // The last line may be incomplete.
     for entry in entries.map_while(Result::ok).filter(|entry| entry.index > after) {
         match entry.event {

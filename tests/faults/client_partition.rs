@@ -55,7 +55,8 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
 
     // sdc1 reaches sds2 and sds3 through relays, and the MDM through a relay that substitutes their addresses.
     let data = |server: u16| cluster.at(9_700 + server);
-    let (second, third) = (Relay::to(data(1), vec![]), Relay::to(data(2), vec![]));
+    let second = Relay::to(data(1), vec![]);
+    let third = Relay::to(data(2), vec![]);
     let mdm = cluster.at(8_001);
     let to_mdm = Relay::to(mdm, vec![(data(1), second.address()), (data(2), third.address())]);
     cluster.kill("sdc1");
@@ -74,7 +75,8 @@ fn a_client_that_reaches_one_server_of_three_is_reported_and_primaries_move() {
     let longest = thread::scope(|scope| {
         // The storage client outside the network partition reaches all servers, so its IO must not stall.
         let near = scope.spawn(|| {
-            let (mut disk, mut longest) = (open(&cluster, 8_015, "near"), Duration::ZERO);
+            let mut disk = open(&cluster, 8_015, "near");
+            let mut longest = Duration::ZERO;
             for stamp in 1.. {
                 let began = Instant::now();
                 disk.write(stamp % 64 * MIB, &block(stamp), false).expect("the other client reaches every server");

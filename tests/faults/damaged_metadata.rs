@@ -25,7 +25,8 @@ fn content(volume: &str, chunk: u64) -> Vec<u8> {
 
 /// Returns the chunks that cannot be read. All others must have their content.
 fn unreadable(cluster: &Cluster, volume: &str) -> Vec<u64> {
-    let (mut disk, mut data) = (disk_of(cluster, volume), vec![0; MIB as usize]);
+    let mut disk = disk_of(cluster, volume);
+    let mut data = vec![0; MIB as usize];
     let fails = |chunk: &u64| {
         let read = disk.read(chunk * MIB, &mut data);
         assert!(read.is_err() || data == content(volume, *chunk), "chunk {chunk} of {volume} has wrong data");
@@ -73,7 +74,8 @@ fn chunks_with_damaged_metadata_return_from_the_other_replica() {
     cluster.expect(0, "settings set scrub.rate_mib_s=0");
     cluster.expect(0, "volume create layered --size 128MiB");
     cluster.expect(0, "volume map layered sdc1 --wait");
-    let (mut plain, mut layered) = (disk_of(&cluster, "demo"), disk_of(&cluster, "layered"));
+    let mut plain = disk_of(&cluster, "demo");
+    let mut layered = disk_of(&cluster, "layered");
     for chunk in CHUNKS {
         plain.write(chunk * MIB, &content("demo", chunk), false).expect("the write succeeds");
         layered.write(chunk * MIB, &content("layered@before", chunk), false).expect("the write succeeds");

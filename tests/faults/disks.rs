@@ -139,9 +139,11 @@ fn a_running_server_adds_a_device_and_refuses_a_bad_one() {
     cluster.expect(0, "settings set lead.return_ms=1000");
     let mut reader = disk(&cluster);
     write_static_data(&mut reader, STATIC_CHUNKS);
-    let (pid, registrations) = (cluster.pid("sds1"), cluster.registrations("sds1"));
+    let pid = cluster.pid("sds1");
+    let registrations = cluster.registrations("sds1");
     under_io(&cluster, || {
-        let (good, bad) = (cluster.dir().join("sds1/another"), cluster.dir().join("sds1/bad"));
+        let good = cluster.dir().join("sds1/another");
+        let bad = cluster.dir().join("sds1/bad");
         std::fs::write(&bad, vec![7; 64 << 20]).expect("a file");
         add_device(&cluster, "sds1", &bad);
         let deadline = Instant::now() + TIMEOUT;
@@ -243,7 +245,8 @@ fn a_new_server_whose_disks_all_name_pools_serves_those_of_known_pools() {
 fn setup_adds_no_disk_to_a_server_that_it_did_not_start() {
     let cluster = Cluster::start();
     let host = cluster.home().join("host");
-    let (config, disk) = (host.join("sds/sds.toml"), host.join("disk"));
+    let config = host.join("sds/sds.toml");
+    let disk = host.join("disk");
     let before = std::fs::read_to_string(cluster.dir().join("sds1/config.toml")).unwrap();
     std::fs::create_dir_all(host.join("sds")).unwrap();
     std::fs::write(&config, &before).unwrap();
@@ -322,7 +325,8 @@ fn a_device_grows_under_io_and_gets_more_replicas() {
     cluster.expect(0, "settings set lead.return_ms=1000");
     let mut reader = disk(&cluster);
     write_static_data(&mut reader, STATIC_CHUNKS);
-    let (incarnation, id) = (cluster.incarnation("sds1"), devices(&cluster, "sds1", true)[0]);
+    let incarnation = cluster.incarnation("sds1");
+    let id = devices(&cluster, "sds1", true)[0];
     let capacity = |rows: &Value| rows[0]["capacity_bytes"].as_u64().expect("a number");
     let before = capacity(&cluster.json("device list --sds sds1 -o json"));
     under_io(&cluster, || {
@@ -409,7 +413,9 @@ fn a_scrub_finds_and_repairs_a_corrupt_block_on_one_replica() {
 /// Returns the offset of a block's last occurrence on a device, which is the one in the data area.
 fn last_offset(path: &std::path::Path, wanted: &[u8]) -> Option<u64> {
     let file = std::fs::File::open(path).ok()?;
-    let (mut piece, mut next, mut last) = (vec![0; MIB as usize], 0, None);
+    let mut piece = vec![0; MIB as usize];
+    let mut next = 0;
+    let mut last = None;
     // Skip the holes, which are nearly all of the device file.
     while let Ok(data) = rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(next)) {
         let start = data / MIB * MIB;

@@ -48,7 +48,8 @@ fn keys(cluster: &Cluster) -> Vec<(u64, String)> {
 #[test]
 fn the_secret_is_rotated_under_io_and_no_operation_fails() {
     let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&stop, &done, &cluster));
         assert_eq!(cluster.json("cluster rotate-secret -o json")["key_id"].as_u64(), Some(2));
@@ -96,7 +97,8 @@ fn the_secret_is_rotated_under_io_and_no_operation_fails() {
 #[test]
 fn a_client_without_approval_has_no_io() {
     let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 1");
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&stop, &done, &cluster));
         let more_than = |count: u64| {
@@ -126,7 +128,8 @@ fn a_client_without_approval_has_no_io() {
 #[test]
 fn garbage_on_every_port_does_not_disturb_io() {
     let cluster = Cluster::start();
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     let processes = ["mdm1", "sds1", "sds2", "sdc1"];
     let pids: Vec<_> = processes.iter().map(|process| cluster.pid(process)).collect();
     std::thread::scope(|scope| {
@@ -205,7 +208,8 @@ fn five_mdms_survive_two_kills_and_report_them() {
 #[test]
 fn a_server_is_down_for_maintenance_and_io_goes_on() {
     let cluster = Cluster::start();
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&stop, &done, &cluster));
         let wait_for_io = || {
@@ -260,7 +264,8 @@ fn speaks_http2(address: std::net::SocketAddr) -> std::io::Result<bool> {
 fn a_flood_of_the_management_port_disturbs_neither_the_control_port_nor_io() {
     const FLOOD: usize = 700;
     let cluster = Cluster::start();
-    let (control, management) = (cluster.at(9_100), cluster.at(9_200));
+    let control = cluster.at(9_100);
+    let management = cluster.at(9_200);
     crate::kit::io::under_io(&cluster, || {
         let mut held = Vec::new();
         for _ in 0..FLOOD {

@@ -30,7 +30,8 @@ fn has_reason(status: &Value, object: &str, words: &str) -> bool {
 
 /// Restarts a process so that it reaches the MDM through a relay, which replaces these addresses in the MDM's answers.
 fn behind_relay(cluster: &Cluster, process: &str, renamed: Vec<(SocketAddr, SocketAddr)>) -> (Relay, Daemon) {
-    let (mdm, dir) = (cluster.at(8_001), cluster.dir().join(process));
+    let mdm = cluster.at(8_001);
+    let dir = cluster.dir().join(process);
     let relay = Relay::to(mdm, renamed);
     cluster.kill(process);
     let config = fs::read_to_string(dir.join("config.toml")).unwrap();

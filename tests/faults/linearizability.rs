@@ -102,7 +102,8 @@ fn check_rounds(seed: u64, sdcs: u32, rounds: Vec<Plan>) {
 /// Group snapshots are crash-consistent and immutable while the leader, servers and a client are killed.
 #[test]
 fn group_snapshots_are_consistent_under_faults() {
-    let (seed, scratch) = (seed(), scratch());
+    let seed = seed();
+    let scratch = scratch();
     let mut rounds = rounds(seed);
     rounds.push(Plan::single(Fault::Kill, Target::Sdc(1), 1_000));
     let mut options = options(seed, 2, planned(rounds), &scratch);

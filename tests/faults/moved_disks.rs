@@ -38,7 +38,8 @@ fn wait_for_heartbeat(cluster: &Cluster, sds: &str) {
 #[test]
 fn a_disk_moves_to_another_server_and_its_clone_does_not() {
     let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
-    let (device, clone) = (cluster.dir().join("sds1/device0"), cluster.dir().join("clone"));
+    let device = cluster.dir().join("sds1/device0");
+    let clone = cluster.dir().join("clone");
     let id = cluster.json("device list --sds sds1 -o json")[0]["id"].clone();
     let serves = |rows: &Value| rows.as_array().unwrap().iter().any(|it| it["id"] == id && it["in_service"] == true);
     cluster.signal("sds1", Signal::STOP);

@@ -190,7 +190,9 @@ fn post(url: &str, body: &Value) -> Result<Value, String> {
 /// Decodes base64, in which WebDriver sends screenshots.
 fn from_base64(text: &str) -> Vec<u8> {
     const DIGITS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let (mut bytes, mut bits, mut have) = (Vec::new(), 0_u32, 0);
+    let mut bytes = Vec::new();
+    let mut bits = 0_u32;
+    let mut have = 0;
     for digit in text.bytes().filter_map(|letter| DIGITS.iter().position(|digit| *digit == letter)) {
         bits = bits << 6 | digit as u32;
         have += 6;

@@ -28,7 +28,8 @@ pub(crate) fn in_memory(pid: u32, forms: &[Vec<u8>]) -> bool {
     for line in maps.lines().filter(|line| line.split(' ').nth(1).is_some_and(|rights| rights.starts_with('r'))) {
         let (start, end) = line.split(' ').next().and_then(|range| range.split_once('-')).expect("a range");
         let address = |word| u64::from_str_radix(word, 16).expect("hexadecimal");
-        let (start, end) = (address(start), address(end));
+        let start = address(start);
+        let end = address(end);
         // Ignore read errors: the process's memory map also lists kernel pages, which cannot be read.
         let mut read = |at, buffer: &mut [u8]| memory.read_at(buffer, at).unwrap_or(0);
         let (bytes, here) = scan_range(start, end, forms, &mut read);
@@ -69,7 +70,10 @@ fn scan_dir(dir: &Path, forms: &[Vec<u8>]) -> io::Result<bool> {
 fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64, &mut [u8]) -> usize) -> (u64, bool) {
     let longest = forms.iter().map(Vec::len).max().unwrap_or(0);
     let mut buffer = vec![0; longest + READ_SIZE];
-    let (mut at, mut kept, mut searched, mut found) = (start, 0, 0, false);
+    let mut at = start;
+    let mut kept = 0;
+    let mut searched = 0;
+    let mut found = false;
     while at < end {
         let length = usize::try_from(end - at).map_or(READ_SIZE, |left| left.min(READ_SIZE));
         let got = read(at, &mut buffer[kept..kept + length]);
@@ -78,7 +82,8 @@ fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64
         }
         let there = kept + got;
         found |= contains(&buffer[..there], forms);
-        (at, searched) = (at + got as u64, searched + got as u64);
+        at = at + got as u64;
+        searched = searched + got as u64;
         kept = there.min(longest);
         buffer.copy_within(there - kept..there, 0);
     }

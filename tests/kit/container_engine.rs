@@ -15,7 +15,8 @@ pub(crate) struct Engine(PathBuf);
 
 impl Engine {
     pub(crate) fn install(home: &Path, program: &str) -> Self {
-        let (bin, script) = (home.join("bin"), Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kit/engine.sh"));
+        let bin = home.join("bin");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kit/engine.sh");
         fs::create_dir_all(bin.join("containers")).expect("the directory is writable");
         symlink(script, bin.join(program)).expect("the name is free");
         Self(bin)
@@ -61,7 +62,9 @@ impl Receiver {
     }
 
     fn answer(&self, mut stream: &TcpStream) -> io::Result<()> {
-        let (mut reader, mut length, mut body) = (BufReader::new(stream), 0, Vec::new());
+        let mut reader = BufReader::new(stream);
+        let mut length = 0;
+        let mut body = Vec::new();
         for line in reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
             length = line.strip_prefix("content-length: ").and_then(|value| value.parse().ok()).unwrap_or(length);
         }

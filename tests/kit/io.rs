@@ -72,7 +72,8 @@ fn write_until(stop: &AtomicBool, done: &AtomicU64, cluster: &Cluster) {
 
 /// Runs `what` while a thread writes to the test volume; the thread is stopped even if `what` panics.
 pub(crate) fn under_io<T: Send>(cluster: &Cluster, what: impl FnOnce() -> T + Send) -> T {
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     let result = std::thread::scope(|scope| {
         let writer = scope.spawn(|| write_until(&stop, &done, cluster));
         let result = scope.spawn(what).join();

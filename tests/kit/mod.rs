@@ -92,7 +92,8 @@ impl Cluster {
     ) -> Self {
         let home = tempfile::tempdir().expect("a temporary directory");
         let cluster = Self { home, ports: Ports::for_cluster(), killed: Mutex::default(), environment };
-        let (dir, offset) = (cluster.dir(), cluster.ports.base());
+        let dir = cluster.dir();
+        let offset = cluster.ports.base();
         prepare(&dir, offset);
         let size = if counts.contains("--device-size") { "" } else { "--device-size 1GiB" };
         let up = format!("up --no-mgmt {counts} {size} --port-offset {offset} --dir");

@@ -57,7 +57,8 @@ impl Relay {
             for client in listener.incoming().flatten() {
                 let Ok(server) = TcpStream::connect(target) else { continue };
                 let (Ok(from), Ok(to)) = (client.try_clone(), server.try_clone()) else { continue };
-                let (there, back) = (Arc::clone(&faults), Arc::clone(&faults));
+                let there = Arc::clone(&faults);
+                let back = Arc::clone(&faults);
                 let rewrites = Arc::clone(&rewrites);
                 thread::spawn(move || pump(from, to, &there, &AddressRewrites::default()));
                 thread::spawn(move || pump(server, client, &back, &rewrites));
@@ -85,7 +86,8 @@ impl Relay {
 fn pump(mut from: TcpStream, mut to: TcpStream, faults: &Faults, rewrites: &AddressRewrites) {
     drop(from.set_read_timeout(Some(PAUSE)));
     drop(to.set_nodelay(true));
-    let (mut buffer, mut held) = (vec![0; 1 << 16], Vec::new());
+    let mut buffer = vec![0; 1 << 16];
+    let mut held = Vec::new();
     loop {
         let is_whole = match from.read(&mut buffer) {
             Ok(0) => break,

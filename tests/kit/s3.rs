@@ -51,8 +51,8 @@ impl S3Server {
 
     /// Starts MinIO, with a versioned bucket that has object lock. It cannot be restarted.
     pub(crate) fn with_object_lock() -> Self {
-        let (dir, ports) =
-            (tempfile::tempdir().expect("a temporary directory"), Ports::consecutive(2 * SERVICES.len() as u16));
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let ports = Ports::consecutive(2 * SERVICES.len() as u16);
         let mut command = Command::new(program("PFLEX_MINIO", "minio-server/bin/minio"));
         command.current_dir(&dir).env_clear().env("HOME", dir.path()).stdin(Stdio::null()).stdout(Stdio::null());
         command.envs([("MINIO_ROOT_USER", ACCESS_KEY_ID), ("MINIO_ROOT_PASSWORD", SECRET_ACCESS_KEY)]);
@@ -116,7 +116,8 @@ impl S3Server {
 
     /// Returns the URL of a prefix of the bucket, followed by the flags that give access to it.
     pub(crate) fn location(&self, prefix: &str) -> String {
-        let (endpoint, credentials) = (self.endpoint(), self.credentials_file(SECRET_ACCESS_KEY));
+        let endpoint = self.endpoint();
+        let credentials = self.credentials_file(SECRET_ACCESS_KEY);
         format!("s3://{BUCKET}/{prefix} --endpoint {endpoint} --credentials-file {credentials}")
     }
 

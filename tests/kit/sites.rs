@@ -13,7 +13,8 @@ use super::{
 
 /// Starts two clusters with these flags of `pflex up`, and pairs them with these flags of `pflex peer`.
 pub(crate) fn start(counts: &str, workers: &str) -> (Cluster, Cluster) {
-    let (a, b) = (Cluster::start_with(counts), Cluster::start_with(counts));
+    let a = Cluster::start_with(counts);
+    let b = Cluster::start_with(counts);
     pair(&a, &b, workers);
     (a, b)
 }
@@ -62,7 +63,8 @@ pub(crate) fn write(cluster: &Cluster, volume: &str, offset: u64, length: u64, s
 /// Reads all of a mapped volume.
 pub(crate) fn read(cluster: &Cluster, volume: &str) -> Vec<u8> {
     let size = number(&cluster.json(&format!("volume show {volume} -o json")), "size_bytes");
-    let (mut disk, mut content) = (disk_of(cluster, volume), vec![0; size as usize]);
+    let mut disk = disk_of(cluster, volume);
+    let mut content = vec![0; size as usize];
     for (n, part) in (0..).zip(content.chunks_mut(MIB as usize)) {
         disk.read(n * MIB, part).unwrap();
     }
@@ -91,7 +93,8 @@ pub(crate) fn has_problem(row: &Value, part: &str) -> bool {
 
 /// Waits until the standby has a point that was taken after this call.
 pub(crate) fn sync(primary: &Cluster) {
-    let (called, mut last) = (Instant::now(), Value::Null);
+    let called = Instant::now();
+    let mut last = Value::Null;
     eventually("the standby gets a new recovery point", || {
         std::thread::sleep(std::time::Duration::from_millis(200));
         let elapsed = called.elapsed().as_millis();

@@ -34,7 +34,8 @@ fn has_stamp(disk: &mut pflex_jepsen::nbd::NbdClient, chunk: u64, stamp: u64) ->
 #[test]
 fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_server() {
     let cluster = Cluster::start_with("--mdm 1 --sds 3 --sdc 1");
-    let (program, config) = (Program::compile(&cluster), write_config(&cluster));
+    let program = Program::compile(&cluster);
+    let config = write_config(&cluster);
     program.expect_failure("io", &config, "-13", "pflex sdc add app");
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume create db --size 64MiB");
@@ -82,7 +83,9 @@ fn an_application_reads_and_writes_through_pauses_a_snapshot_and_the_death_of_a_
 #[test]
 fn an_application_needs_the_key_of_an_encrypted_volume_and_is_fenced_by_its_successor() {
     let cluster = Cluster::start();
-    let (program, config, key) = (Program::compile(&cluster), write_config(&cluster), cluster.dir().join("key"));
+    let program = Program::compile(&cluster);
+    let config = write_config(&cluster);
+    let key = cluster.dir().join("key");
     fs::write(&key, "5a".repeat(32)).unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     cluster.expect(0, "sdc add app");
@@ -101,7 +104,8 @@ fn an_application_needs_the_key_of_an_encrypted_volume_and_is_fenced_by_its_succ
 }
 
 pub(crate) fn write_config(cluster: &Cluster) -> PathBuf {
-    let (path, dir) = (cluster.dir().join("app.toml"), cluster.dir().join("app"));
+    let path = cluster.dir().join("app.toml");
+    let dir = cluster.dir().join("app");
     fs::write(&path, format!("name = 'app'\nmdm = ['{}']\ndata_dir = {dir:?}\n", cluster.at(8001))).unwrap();
     path
 }
@@ -115,7 +119,8 @@ impl Program {
         // Cargo builds the shared library beside this test's binary, as a dependency.
         let library = std::env::current_exe().unwrap().with_file_name("libpflex.so");
         symlink(&library, cluster.dir().join("libpflex.so.1")).unwrap();
-        let (program, mut gcc) = (cluster.dir().join("application"), Command::new("gcc"));
+        let program = cluster.dir().join("application");
+        let mut gcc = Command::new("gcc");
         gcc.args(
             "-std=c11 -Wall -Wextra -Werror -pedantic -pthread -Ifrontends/client/include tests/library/app.c"
                 .split(' '),

@@ -19,7 +19,8 @@ use crate::kit::{
 fn start_client(cluster: &Cluster) -> (Client, PathBuf) {
     cluster.expect(0, "sdc add app");
     cluster.expect(0, "volume map demo app");
-    let (config, dir) = (crate::library::write_config(cluster), cluster.dir().join("app-tls"));
+    let config = crate::library::write_config(cluster);
+    let dir = cluster.dir().join("app-tls");
     let pair = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join(CA_CERTIFICATE), pair.cert.pem()).unwrap();

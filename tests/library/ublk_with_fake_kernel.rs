@@ -64,8 +64,9 @@ fn requests_of_a_block_device_reach_the_volume_and_each_is_committed() {
     cluster.expect(0, "volume map demo app");
     let client = pflex::Client::start(&crate::library::write_config(&cluster)).unwrap().wait(None).unwrap();
     let volume = client.open("demo").unwrap();
-    let ((mut ring, doorbell), (issue, batches), (results, committed)) =
-        (UnixStream::pair().unwrap(), mpsc::channel(), mpsc::channel());
+    let (mut ring, doorbell) = UnixStream::pair().unwrap();
+    let (issue, batches) = mpsc::channel();
+    let (results, committed) = mpsc::channel();
     doorbell.set_nonblocking(true).unwrap();
     let queue = FakeQueue { doorbell, batches, buffers: Vec::new(), committed: Vec::new(), results };
     let server = std::thread::spawn(move || serve(queue, &volume));

@@ -38,7 +38,8 @@ fn an_nqn_alone_proves_nothing(fabric: &Fabric, controller: u16) {
     }
     assert_eq!(status(connect(&fabric.host, (controller, 1))), 0x0c, "that queue exists");
     assert_eq!(status(connect(&fabric.host, (controller, 33))), 0x182);
-    let (mut late, mut data) = (Queue::open(fabric.address(1), &fabric.host).unwrap(), [0; 1024]);
+    let mut late = Queue::open(fabric.address(1), &fabric.host).unwrap();
+    let mut data = [0; 1024];
     // A host goes on to connect its queues while its admin queue breaks.
     let (admin, ended) = Queue::connect_admin(fabric.address(1), &fabric.host, &fabric.subsystem_nqn).unwrap();
     drop((connect(&fabric.host, (ended, 1)).unwrap(), admin));

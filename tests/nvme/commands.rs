@@ -63,7 +63,8 @@ fn data_arrives_as_it_was_written(fabric: &Fabric, controller: &mut Controller) 
 }
 
 fn only_a_host_with_flow_control_gets_a_completion_after_its_data(fabric: &Fabric, controller: &mut Controller) {
-    let (read, flush) = (Command::for_range(0x02, 1, 512, 512).returning(512), Command::new(0x00, 1));
+    let read = Command::for_range(0x02, 1, 512, 512).returning(512);
+    let flush = Command::new(0x00, 1);
     let without = controller.io.run(read, &[]).unwrap();
     assert_eq!(without.queue_head, None);
     assert_eq!(controller.io.run(flush, &[]).unwrap().queue_head, Some(u16::MAX));

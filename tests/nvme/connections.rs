@@ -35,7 +35,8 @@ fn an_idle_queue_closes_alone_and_a_busy_one_ends_its_controller() {
 #[test]
 fn a_host_without_paths_is_a_finding_unless_it_disconnected_in_order() {
     let fabric = Fabric::start();
-    let (cluster, mut path) = (&fabric.cluster, fabric.connect(1));
+    let cluster = &fabric.cluster;
+    let mut path = fabric.connect(1);
     retrying(|| path.io.write(1, 0, &block(1)));
     let uuid = uuid::Uuid::from_slice(&path.admin(Command::identify(3, 1)).unwrap().data[24..40]).unwrap();
     let device = format!("/dev/disk/by-id/nvme-uuid.{uuid}");
@@ -69,7 +70,8 @@ fn a_host_without_paths_is_a_finding_unless_it_disconnected_in_order() {
 #[test]
 fn a_connected_host_keeps_its_namespace_id_when_a_new_leader_maps_it() {
     let fabric = Fabric::start();
-    let (cluster, mut path) = (&fabric.cluster, fabric.connect(1));
+    let cluster = &fabric.cluster;
+    let mut path = fabric.connect(1);
     retrying(|| path.io.write(1, 0, &block(1)));
     cluster.expect(0, "volume unmap db web");
     // The request waits for the leader, and so usually arrives before the gateway's first report.
@@ -82,7 +84,8 @@ fn a_connected_host_keeps_its_namespace_id_when_a_new_leader_maps_it() {
 #[test]
 fn a_host_that_returns_to_its_gateway_counts_as_connected_without_new_io() {
     let fabric = Fabric::start();
-    let (cluster, mut path) = (&fabric.cluster, fabric.connect(1));
+    let cluster = &fabric.cluster;
+    let mut path = fabric.connect(1);
     retrying(|| path.io.write(1, 0, &block(1)));
     path.shut_down().unwrap();
     wait_for_json(cluster, "event list", |events| events.to_string().contains("host.disconnect"));

@@ -66,7 +66,8 @@ pub(crate) fn create_host(cluster: &Cluster, name: &str, flags: &str) -> Host {
 pub(crate) fn host(cluster: &Cluster, name: &str) -> Host {
     let connection = cluster.json(&format!("host connect-command {name} -o json"));
     let text = |key: &str| connection[key].as_str().map(str::to_owned);
-    let (secret, controller_secret) = (text("host_secret"), text("controller_secret"));
+    let secret = text("host_secret");
+    let controller_secret = text("controller_secret");
     Host { nqn: text("nqn").unwrap(), secret, controller_secret, digests: true, ..Host::default() }
 }
 

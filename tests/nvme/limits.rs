@@ -20,7 +20,8 @@ fn throttled_commands_return_to_the_host_unexecuted_and_do_not_delay_other_volum
         cluster.expect(0, &format!("volume create {volume} --size 64MiB"));
         cluster.expect(0, &format!("volume map {volume} web --bandwidth 1KiB"));
     }
-    let (mut path, data) = (fabric.connect_with_namespace(1, 4), block(1).repeat(256));
+    let mut path = fabric.connect_with_namespace(1, 4);
+    let data = block(1).repeat(256);
     let read = |namespace, chunk| Command::for_range(0x02, namespace, chunk * MIB, data.len()).returning(data.len());
     let write = |namespace, chunk| Command::for_range(0x01, namespace, chunk * MIB, data.len());
     // Each of these reads uses up its volume's limit for 17 minutes.

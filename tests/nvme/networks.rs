@@ -23,9 +23,13 @@ fn a_host_connects_only_from_its_networks() {
 }
 
 fn every_queue_is_checked(fabric: &Fabric) {
-    let (cluster, gateway, subsystem) = (&fabric.cluster, fabric.address(1), &fabric.subsystem_nqn);
+    let cluster = &fabric.cluster;
+    let gateway = fabric.address(1);
+    let subsystem = &fabric.subsystem_nqn;
     let from = |last: u8| Host { source: Some([127, 0, 45, last].into()), ..fabric.host.clone() };
-    let (inside, also_inside, outside) = (from(1), from(2), from(4));
+    let inside = from(1);
+    let also_inside = from(2);
+    let outside = from(4);
     cluster.expect(2, "host set web --network 127.0.45.1/30");
     let limited = cluster.json("host set web --network 2001:DB8::/32,127.0.45.0/30 -o json");
     assert_eq!(limited["networks"], json!(["127.0.45.0/30", "2001:db8::/32"]));
@@ -80,7 +84,8 @@ fn an_old_gateway_does_not_get_the_host(cluster: &Cluster) {
 /// Polls in the place of a gateway, and returns the ends of the NQNs that it gets.
 #[tokio::main(flavor = "current_thread")]
 async fn assigned_hosts(cluster: &Cluster, sdc_id: u32, knows_host_options: bool) -> Vec<String> {
-    let (admin, poll) = (cluster.admin(), GatewayPoll { sdc_id, knows_host_options, ..GatewayPoll::default() });
+    let admin = cluster.admin();
+    let poll = GatewayPoll { sdc_id, knows_host_options, ..GatewayPoll::default() };
     let hosts = mdm_read!(admin, Gateways.poll(poll)).unwrap().hosts;
     hosts.iter().map(|host| host.nqn.rsplit(':').next().unwrap().to_owned()).collect()
 }

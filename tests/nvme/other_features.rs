@@ -18,7 +18,8 @@ use crate::{
 #[test]
 fn a_host_has_the_features_of_a_client_and_outlives_faults_of_the_cluster() {
     let fabric = Fabric::on(Cluster::start_with("--mdm 3 --sds 3 --sdc 2"));
-    let (cluster, mut paths) = (&fabric.cluster, [fabric.connect(1), fabric.connect(2)]);
+    let cluster = &fabric.cluster;
+    let mut paths = [fabric.connect(1), fabric.connect(2)];
 
     cluster.expect(0, "volume limits db web --iops 20");
     let stats = || cluster.json("sdc stats web -o json")[0].take();
@@ -44,7 +45,8 @@ fn a_host_has_the_features_of_a_client_and_outlives_faults_of_the_cluster() {
 #[test]
 fn a_new_leader_waits_for_the_gateways_and_only_the_active_path_works_without_a_quorum() {
     let fabric = Fabric::on(Cluster::start_with("--mdm 3 --sds 3 --sdc 2"));
-    let (cluster, mut paths) = (&fabric.cluster, [fabric.connect(1), fabric.connect(2)]);
+    let cluster = &fabric.cluster;
+    let mut paths = [fabric.connect(1), fabric.connect(2)];
     let kill_leader = || cluster.kill(&format!("mdm{}", number(&cluster.json("cluster status -o json"), "leader")));
 
     // A leader that answered at once would list the frozen gateway as healthy and without hosts.
@@ -78,7 +80,8 @@ fn a_full_pool_fails_a_write_however_long_the_gateways_own_clients_wait() {
     reconfigure(cluster, "sdc1", "full_wait_s = 3600\nio_deadline_s = 3600");
     cluster.up(0);
 
-    let (mut path, data) = (fabric.connect(1), vec![1; MIB as usize]);
+    let mut path = fabric.connect(1);
+    let data = vec![1; MIB as usize];
     retrying(|| path.io.write(2, 0, &data));
     let mut statuses = (1..512).map(|chunk| status(path.io.write(2, chunk * MIB, &data)));
     assert_eq!(statuses.find(|status| *status != 0), Some(0x81));

@@ -105,7 +105,8 @@ fn the_wait_for_a_frozen_server_ends_although_the_host_keeps_replacing_its_contr
 fn io_continues_on_the_other_path_when_a_gateway_is_killed_stopped_or_disabled() {
     let fabric = Fabric::start();
     let cluster = &fabric.cluster;
-    let (mut first, mut second) = (fabric.connect(1), fabric.connect(2));
+    let mut first = fabric.connect(1);
+    let mut second = fabric.connect(2);
     first.io.write(1, 0, &block(1)).unwrap();
 
     let killed = Instant::now();

@@ -69,7 +69,8 @@ impl Gateway {
             None => self.agent.get(url).header("authorization", authorization).call(),
         };
         let mut answer = answer.unwrap();
-        let (status, body) = (answer.status().as_u16(), answer.body_mut().read_to_string().unwrap());
+        let status = answer.status().as_u16();
+        let body = answer.body_mut().read_to_string().unwrap();
         let value = if status == 204 { Value::Null } else { serde_json::from_str(&body).expect(path) };
         let is_error = value["httpStatusCode"] == status && value["errorCode"].is_u64() && value["message"].is_string();
         assert_eq!(status >= 400, is_error, "{path}: {value}");

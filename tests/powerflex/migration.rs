@@ -12,9 +12,11 @@ use crate::{
 fn a_migration_is_followed_by_the_old_vtree_id() {
     let api = Gateway::start("--mdm 1 --sds 3 --sdc 1");
     api.cluster.expect(0, "pool create other --domain default --copies 1 --pgs 8");
-    let (demo, pools) = (&api.ids("Volume")[0], api.ids("StoragePool"));
+    let demo = &api.ids("Volume")[0];
+    let pools = api.ids("StoragePool");
     let migrate = |body: Value| api.post_action("Volume", demo, "migrateVTree", body);
-    let (back, there) = (json!({ "destSPId": pools[0] }), json!({ "destSPId": pools[1] }));
+    let back = json!({ "destSPId": pools[0] });
+    let there = json!({ "destSPId": pools[1] });
     let tree = text(&api.object("Volume", demo)["vtreeId"]);
     let info = || api.object("VTree", &tree)["vtreeMigrationInfo"].take();
     let idle = json!({ "migrationStatus": "NotInMigration", "migrationPauseReason": null });

@@ -125,7 +125,8 @@ fn capacity_is_exact(api: &Gateway) {
 
 fn mappings_keep_their_conditions(api: &Gateway) {
     api.cluster.expect(0, "sdc add other");
-    let (id, clients) = (text(&ok(api.new_volume("+a/b==", json!("10")))["id"]), api.ids("Sdc"));
+    let id = text(&ok(api.new_volume("+a/b==", json!("10")))["id"]);
+    let clients = api.ids("Sdc");
     assert_eq!(api.get("types/Volume/instances/getByName::%252Ba%252Fb%253D%253D"), id);
     assert_eq!(api.get("types/Client/instances/getByIp::127.0.0.1/"), clients[0]);
     let native = api.cluster.json("volume show b64.-a_b.. -o json");
@@ -149,7 +150,8 @@ fn mappings_keep_their_conditions(api: &Gateway) {
 
     // The command line refuses the same changes as the PowerFlex API.
     assert_eq!(api.cluster.json("sdc show id:1 -o json")["name"], "sdc1");
-    let (by_id, loser) = (format!("id:{}", native["id"]), ["other", "sdc1"][winner]);
+    let by_id = format!("id:{}", native["id"]);
+    let loser = ["other", "sdc1"][winner];
     assert_eq!(api.cluster.json(&format!("volume access-limit {by_id} ro -o json"))["access_limit"], "ro");
     assert_eq!(api.object("Volume", &id)["accessModeLimit"], "ReadOnly");
     api.cluster.expect(4, &format!("volume map {by_id} {loser}"));
@@ -208,7 +210,8 @@ fn settings_are_kept_or_refused(api: &Gateway) {
     ok(api.post_action("Sds", &sds, "removeSds", json!({})));
 
     let mut device = api.get("types/Device/instances")[0].take();
-    (device["name"], device["deviceCurrentPathname"]) = (json!("d0"), json!("/dev/none"));
+    device["name"] = json!("d0");
+    device["deviceCurrentPathname"] = json!("/dev/none");
     device["capacityLimitInKb"].take();
     refused(api.post("types/Device/instances", device.clone()), 1, "has not registered");
     device["deviceCurrentPathname"] = device["deviceCurrentPathName"].take();
@@ -239,7 +242,8 @@ fn neither_api_restores_under_a_silent_reader() {
 #[test]
 fn snapshots_are_volumes_with_the_data_of_their_moment() {
     let api = Gateway::start(SMALL);
-    let (demo, sdc) = (&api.ids("Volume")[0], json!({ "sdcId": api.ids("Sdc")[0] }));
+    let demo = &api.ids("Volume")[0];
+    let sdc = json!({ "sdcId": api.ids("Sdc")[0] });
     let take = |definitions: Value, limit: &str| {
         let body = json!({ "snapshotDefs": definitions, "accessModeLimit": limit });
         api.post("instances/System/action/snapshotVolumes", body)
@@ -322,7 +326,8 @@ fn a_grown_snapshot_can_be_secure(api: &Gateway, source: &str) {
 #[test]
 fn an_unmapping_is_not_done_while_a_server_is_cut_off() {
     let api = Gateway::start("--mdm 3 --sds 2 --sdc 1");
-    let (demo, sdc) = (&api.ids("Volume")[0], json!({ "sdcId": api.ids("Sdc")[0] }));
+    let demo = &api.ids("Volume")[0];
+    let sdc = json!({ "sdcId": api.ids("Sdc")[0] });
     let unmap = || api.post_action("Volume", demo, "removeMappedSdc", sdc.clone());
     let members = || ok(api.post("instances/System/queryMdmCluster", json!({})));
     let next = members()["slaves"][0]["id"].take();

@@ -18,7 +18,8 @@ const NOVA: &str = "nqn.2014-08.org.nvmexpress:uuid:fc9aaff0-09bb-4825-b590-4897
 fn a_host_is_an_sdc_with_an_nqn_and_a_gateway_is_an_sdt() {
     let api = Gateway::start("--mdm 1 --sds 2 --sdc 1");
     assert!(api.user("create ada --role admin", PASSWORD));
-    let (admin, nqn) = (basic("", &api.login("ada", PASSWORD)), "nqn.2014-08.com.example:web");
+    let admin = basic("", &api.login("ada", PASSWORD));
+    let nqn = "nqn.2014-08.com.example:web";
     let create = |user: &str, body: Value| api.send(user, "/api/types/Host/instances", Some(&body.to_string()));
     assert_eq!(create(&api.operator, json!({ "nqn": nqn })).0, 403);
     refused(create(&admin, json!({ "nqn": nqn, "maxNumPaths": "4" })), 1, "limits on the paths");
@@ -53,7 +54,8 @@ fn a_host_is_an_sdc_with_an_nqn_and_a_gateway_is_an_sdt() {
 
 /// Makes the calls of Cinder's driver, and finds the devices as os-brick does.
 fn openstack_attaches(api: &Gateway) {
-    let (system, sdt) = (&api.get("types/System/instances")[0], &api.get("types/Sdt/instances")[0]);
+    let system = &api.get("types/System/instances")[0];
+    let sdt = &api.get("types/Sdt/instances")[0];
     let portal = format!("{}:{}", text(&sdt["ipList"][0]["ip"]), sdt["nvmePort"]).parse().unwrap();
     let subsystem = text(&system["systemNqn"]);
     let nguid = |volume: &str| format!("{volume}64b94e{}", &text(&system["id"])[6..]);

@@ -25,7 +25,8 @@ struct Api {
 impl Api {
     /// Sends a GET, or a POST if there is a body, and asserts that the operation at `template` describes the response.
     fn call(&self, template: &str, path: &str, body: Option<Value>) -> (u16, Value) {
-        let (url, key) = (format!("{}{path}", self.url), format!("Bearer {}", self.key));
+        let url = format!("{}{path}", self.url);
+        let key = format!("Bearer {}", self.key);
         let (method, response) = match body {
             Some(body) => {
                 let request = self.agent.post(url).header("authorization", key).content_type("application/json");
@@ -34,7 +35,8 @@ impl Api {
             None => ("get", self.agent.get(url).header("authorization", key).call()),
         };
         let mut response = response.unwrap();
-        let (status, kind) = (response.status().as_u16(), response.body().mime_type().unwrap().to_owned());
+        let status = response.status().as_u16();
+        let kind = response.body().mime_type().unwrap().to_owned();
         let described = self.resolve(&self.document["paths"][template][method]["responses"][status.to_string()]);
         let schema = &described["content"][&kind]["schema"];
         assert!(schema.is_object(), "{path}: status {status} with {kind} is not in the document");
@@ -208,7 +210,8 @@ fn check_errors(api: &Api) {
 }
 
 fn check_planted_mismatches(api: &Api) {
-    let (schema, volume) = (json!({"$ref": "#/components/schemas/Volume"}), api.object("volumes", "db").1);
+    let schema = json!({"$ref": "#/components/schemas/Volume"});
+    let volume = api.object("volumes", "db").1;
     let planted =
         json!({"size_bytes": "1GiB", "name": null, "created_at": "today", "allocated_bytes": "0", "colour": "red"});
     for (key, value) in planted.as_object().unwrap() {

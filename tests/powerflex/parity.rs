@@ -22,7 +22,8 @@ struct Console {
 impl Console {
     fn of(gateway: &Gateway) -> Self {
         let config = ureq::Agent::config_builder().http_status_as_error(false).max_redirects(0).proxy(None);
-        let (agent, url) = (config.build().new_agent(), format!("http://{}", gateway.cluster.at(5000)));
+        let agent = config.build().new_agent();
+        let url = format!("http://{}", gateway.cluster.at(5000));
         let key = format!("Bearer {}", gateway.cluster.expect(0, "key create script --role operator -o name").trim());
         let login = agent.post(format!("{url}/login")).send_form([("user", "olga"), ("password", PASSWORD)]).unwrap();
         let cookie = login.headers()["set-cookie"].to_str().unwrap().split(';').next().unwrap().to_owned();
@@ -67,7 +68,8 @@ impl Console {
 #[test]
 fn changing_one_property_of_a_mapping_keeps_the_others() {
     let gateway = Gateway::start("--mdm 1 --sds 2 --sdc 1");
-    let (console, cluster) = (Console::of(&gateway), &gateway.cluster);
+    let console = Console::of(&gateway);
+    let cluster = &gateway.cluster;
     let is = |access: &str, iops: u64, mib: u64| assert_eq!(Console::mapping(&gateway), json!([access, iops, mib]));
 
     cluster.expect(0, "volume map demo sdc1 --iops 300 --bandwidth 5MiB");
@@ -85,7 +87,8 @@ fn changing_one_property_of_a_mapping_keeps_the_others() {
     ok(console.post("volumes/limit", json!({"volume": "demo", "client": "sdc1", "iops": 600})));
     is("ReadWrite", 600, 6);
 
-    let (volume, sdc) = (&gateway.ids("Volume")[0], &gateway.ids("Sdc")[0]);
+    let volume = &gateway.ids("Volume")[0];
+    let sdc = &gateway.ids("Sdc")[0];
     ok(gateway.post_action(
         "Volume",
         volume,
@@ -101,11 +104,13 @@ fn changing_one_property_of_a_mapping_keeps_the_others() {
 #[test]
 fn the_console_gives_the_warnings_of_the_command_line_and_names_unknown_fields() {
     let gateway = Gateway::start("--mdm 1 --sds 2 --sdc 1");
-    let (console, cluster) = (Console::of(&gateway), &gateway.cluster);
+    let console = Console::of(&gateway);
+    let cluster = &gateway.cluster;
     let clients = || cluster.json("volume show demo -o json")["mapped_to"].as_array().unwrap().len();
     cluster.expect(0, "sdc add other");
 
-    let (map, two) = ("volume=demo&client=other&access=read-write", "2 clients may write to volume demo");
+    let map = "volume=demo&client=other&access=read-write";
+    let two = "2 clients may write to volume demo";
     assert!(console.submit("volumes/map", map).contains(two));
     assert_eq!(clients(), 1, "a browser user must confirm first");
     assert!(console.submit("volumes/map", &format!("{map}&confirmed=yes")).contains(two));

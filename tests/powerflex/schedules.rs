@@ -48,7 +48,9 @@ fn the_console_manages_schedules_and_the_gateway_keeps_their_calendars() {
 
 fn a_policy_is_paused_secured_and_renamed(api: &Gateway, token: &str) {
     let mut body = json!({"autoSnapshotCreationCadenceInMin": 60, "numOfRetainedSnapshotsPerLevel": [2]});
-    (body["name"], body["paused"], body["secureSnapshots"]) = (json!("p"), json!("true"), json!("true"));
+    body["name"] = json!("p");
+    body["paused"] = json!("true");
+    body["secureSnapshots"] = json!("true");
     body["snapshotAccessMode"] = json!("ReadWrite");
     refused(api.post("types/SnapshotPolicy/instances", body.clone()), 1, "read-only");
     body["snapshotAccessMode"] = json!("ReadOnly");

@@ -107,7 +107,8 @@ fn each_check_fails_on_empty_input_and_on_a_planted_mistake() {
 
 fn check_links(pages: &Pages) {
     let mut anchors_of = HashMap::new();
-    let (mut errors, mut checked) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut checked = 0;
     for (page, text) in pages {
         for link in between(&prose(text), "](", ")") {
             if link.contains("://") {
@@ -132,7 +133,8 @@ fn check_links(pages: &Pages) {
 }
 
 fn check_file_names(pages: &Pages) {
-    let (mut errors, mut checked) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut checked = 0;
     for (page, text) in pages {
         for name in code_spans(&prose(text)).filter(|name| name.contains('/') && name.ends_with(".rs")) {
             checked += 1;
@@ -146,7 +148,9 @@ fn check_file_names(pages: &Pages) {
 
 /// Appends `--help` to each command, so that its arguments are parsed but it does not run.
 fn check_commands(pages: &Pages) {
-    let (mut errors, mut tried, mut seen) = (Vec::new(), 0, HashSet::new());
+    let mut errors = Vec::new();
+    let mut tried = 0;
+    let mut seen = HashSet::new();
     for (page, text) in pages {
         let blocks: String = text.split("```").skip(1).step_by(2).collect();
         let typed = blocks.lines().filter_map(|line| line.strip_prefix("$ pflex "));
@@ -178,7 +182,8 @@ fn settings_page() -> String {
 }
 
 fn check_settings(source: &str, page: &str) {
-    let (mut errors, mut found) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut found = 0;
     // A setting's definition looks like this: `RebuildDelay = "rebuild.delay_ms", 600_000, 0..=604_800_000,`
     for line in source.lines().filter(|line| line.starts_with("    ") && line.contains("..=") && line.contains(" = \""))
     {

@@ -17,7 +17,8 @@ type Version = (u32, u32);
 pub(super) fn sources(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
-        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        let path = entry.path();
+        let name = entry.file_name().to_string_lossy().into_owned();
         if entry.file_type().unwrap().is_dir() && name != "target" && !name.starts_with('.') {
             found.extend(sources(&path));
         } else if path.extension().is_some_and(|extension| extension == "rs") {

@@ -15,7 +15,8 @@ fn implemented_type(line: &str) -> Option<&str> {
 
 /// Returns the type of each inherent method in a source that rustfmt has formatted.
 fn owners_of_methods(source: &str) -> Vec<&str> {
-    let (mut owners, mut current) = (Vec::new(), None);
+    let mut owners = Vec::new();
+    let mut current = None;
     for line in source.lines().filter(|line| !line.is_empty() && !line.trim_start().starts_with("//")) {
         match line.strip_prefix("    ") {
             None => current = implemented_type(line),

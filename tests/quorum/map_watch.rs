@@ -48,7 +48,8 @@ async fn follow(
         let goal = goal.load(Ordering::Acquire);
         goal > 0 && newest() >= goal
     };
-    let (mut from_revision, mut at) = (0, first);
+    let mut from_revision = 0;
+    let mut at = first;
     while !there() {
         let request = WatchRequest { from_revision, ..Default::default() };
         let opened = MapClient::new(members[at % members.len()].channel(&TlsContext::plaintext())).watch(request).await;
@@ -102,7 +103,8 @@ fn watchers_receive_every_change_once_and_in_order_while_leaders_are_killed() {
     let cluster = Cluster::start_with("--mdm 3 --sds 2 --sdc 1");
     let members: Vec<Endpoint> = (0..3).map(|k| Endpoint::new("127.0.0.1", cluster.at(8001 + 10 * k).port())).collect();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
-    let (goal, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let goal = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let received: Vec<Arc<Mutex<History>>> = (0..6).map(|_| Arc::default()).collect();
     let watching = received.iter().enumerate();
     let watchers: Vec<_> = watching

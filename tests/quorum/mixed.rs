@@ -72,7 +72,8 @@ impl Group<'_> {
     }
 
     fn join(&mut self, id: u16, verb: &str) {
-        let (cluster, dir) = (self.cluster, self.cluster.dir().join(format!("mdm{id}")));
+        let cluster = self.cluster;
+        let dir = self.cluster.dir().join(format!("mdm{id}"));
         let [api, raft, seed] = [7991 + 10 * id, 7992 + 10 * id, 8001].map(|port| cluster.at(port).to_string());
         let head = format!(
             "cluster = {}\nid = {id}\ndata_dir = {:?}",

@@ -8,7 +8,8 @@ use crate::{
 #[test]
 fn a_recovery_keeps_the_last_change_and_its_former_mdms_never_serve_again() {
     let cluster = Cluster::start_with("--mdm 3 --sds 1 --sdc 1");
-    let (former, survivor) = (followers(&cluster), leader(&cluster));
+    let former = followers(&cluster);
+    let survivor = leader(&cluster);
     cluster.expect(0, "key create leaked --role admin");
     cluster.expect(0, "key delete leaked --yes");
     // After a restart without a quorum, the survivor cannot know that its last entries were committed.

@@ -64,7 +64,8 @@ fn a_killed_leader_and_then_a_lost_quorum_are_told_and_recorded() {
     assert!(cluster.expect(0, "why cluster --stale").starts_with("cluster is unavailable"));
     assert!(cluster.expect(0, "why volume demo --stale").contains("no quorum"));
     eventually("the client reports the outage", || {
-        let (mut stream, mut page) = (TcpStream::connect(cluster.at(8004)).ok()?, String::new());
+        let mut stream = TcpStream::connect(cluster.at(8004)).ok()?;
+        let mut page = String::new();
         stream.write_all(b"GET /health HTTP/1.0\r\nHost: localhost\r\n\r\n").ok()?;
         stream.read_to_string(&mut page).ok()?;
         (page.contains(" 503 ") && page.contains("IO stops")).then_some(())

@@ -18,7 +18,8 @@ use crate::kit::{Cluster, io::eventually};
 
 #[test]
 fn a_change_needs_no_session_and_is_not_deduplicated() {
-    let (cluster, runtime) = (Cluster::start(), Runtime::new().unwrap());
+    let cluster = Cluster::start();
+    let runtime = Runtime::new().unwrap();
     let channel = runtime.block_on(async {
         cluster.at(8001).to_string().parse::<Endpoint>().unwrap().channel(&TlsContext::plaintext())
     });

@@ -22,7 +22,8 @@ fn run(script: &str) {
         .env("DOCS", concat!(env!("CARGO_MANIFEST_DIR"), "/docs"))
         .output()
         .unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
 }
 

@@ -10,7 +10,8 @@ use crate::{
 
 #[test]
 fn a_token_pairs_once_and_a_removed_peer_loses_access() {
-    let (a, b) = (Cluster::start(), Cluster::start());
+    let a = Cluster::start();
+    let b = Cluster::start();
     let add = |token: &str| format!("peer add b --token-file {}", secret_file(&a, "token", token));
     let taken = std::net::TcpListener::bind(b.at(8006)).unwrap();
     let token = b.expect(0, "peer invite a -o name");

@@ -17,7 +17,8 @@ fn wait_for_status(cluster: &Cluster, part: &str, is_shown: bool) {
 
 #[test]
 fn a_standby_stays_readable_through_a_key_rotation_and_gets_labels_and_the_schedule() {
-    let ((a, b), [old, new]) = (start_small(), ["1", "2"].map(|digit| digit.repeat(64) + "\n"));
+    let (a, b) = start_small();
+    let [old, new] = ["1", "2"].map(|digit| digit.repeat(64) + "\n");
     let [key_file, _] = [&a, &b].map(|cluster| {
         let file = secret_file(cluster, "keys", &old);
         give_volume_key(cluster, &file);
@@ -60,7 +61,8 @@ fn a_first_sync_leaves_the_standby_room_for_its_own_applications() {
     create_mapped(&a, "db", 16);
     write(&a, "db", 0, 16 * MIB, 1);
     create_mapped(&b, "app", 1_024);
-    let (free, mut app) = (|| number(&b.json("pool show default -o json"), "writable_bytes"), disk_of(&b, "app"));
+    let free = || number(&b.json("pool show default -o json"), "writable_bytes");
+    let mut app = disk_of(&b, "app");
     // One block allocates its whole chunk.
     (0..free() / MIB - 40).for_each(|chunk| app.write(chunk * MIB, &block(1), false).unwrap());
     eventually("the space is reported", || (free() < 50 * MIB).then_some(()));

@@ -61,7 +61,8 @@ fn a_split_brain_overwrites_nothing_until_a_demotion_and_failback_sends_only_dif
     map(&b, "db");
     assert!(read(&b, "db") == common);
     write(&b, "db", 2 * MIB, 5 * BLOCK, 3);
-    let (on_a, on_b) = (read(&a, "db"), read(&b, "db"));
+    let on_a = read(&a, "db");
+    let on_b = read(&b, "db");
     a.signal("sdc2", Signal::CONT);
     for (cluster, local, peer) in [(&a, 3, 5), (&b, 5, 3)] {
         let divergence = serde_json::json!({"local_bytes": local * BLOCK, "peer_bytes": peer * BLOCK});

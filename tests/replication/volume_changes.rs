@@ -81,7 +81,8 @@ fn an_encrypted_volume_is_replicated_by_workers_without_its_key() {
     const SECRET: &[u8; 32] = b"everybody's salary, in plaintext";
     let (a, b) = start("--mdm 1 --sds 2 --sdc 2", "--worker sdc2");
     let install_key = |cluster: &Cluster| {
-        let (key, config) = (secret_file(cluster, "key", &"5a".repeat(32)), cluster.dir().join("sdc1/config.toml"));
+        let key = secret_file(cluster, "key", &"5a".repeat(32));
+        let config = cluster.dir().join("sdc1/config.toml");
         let text = std::fs::read_to_string(&config).unwrap();
         std::fs::write(config, format!("volume_key_file = \"{key}\"\n{text}")).unwrap();
         cluster.kill("sdc1");

@@ -105,7 +105,8 @@ fn key_file(cluster: &Cluster, name: &str, digits: &str) -> String {
 /// Starts a test cluster whose storage client has the volume encryption key `a` in the file `client.key`.
 fn with_client_key() -> Cluster {
     let cluster = Cluster::start();
-    let (key, config) = (key_file(&cluster, "client.key", "a"), cluster.dir().join("sdc1/config.toml"));
+    let key = key_file(&cluster, "client.key", "a");
+    let config = cluster.dir().join("sdc1/config.toml");
     fs::write(&config, format!("volume_key_file = {key:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();
     cluster.kill("sdc1");
     cluster.up(0);
@@ -139,7 +140,8 @@ fn a_wrong_key_is_named_until_the_client_gets_the_right_one() {
 #[test]
 fn after_a_rotation_the_new_key_alone_opens_volumes_snapshots_and_clones() {
     let cluster = with_client_key();
-    let (old, new) = (key_file(&cluster, "a.key", "a"), key_file(&cluster, "b.key", "b"));
+    let old = key_file(&cluster, "a.key", "a");
+    let new = key_file(&cluster, "b.key", "b");
     for name in ["payroll", "other"] {
         cluster.expect(0, &format!("volume create {name} --size 4MiB --key-file {old}"));
     }

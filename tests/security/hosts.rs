@@ -494,7 +494,8 @@ fn certificates(dir: &Path) {
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
     for host in 1..=3 {
-        let (dir, key) = (dir.join(format!("host{host}")), KeyPair::generate().unwrap());
+        let dir = dir.join(format!("host{host}"));
+        let key = KeyPair::generate().unwrap();
         let params = CertificateParams::new(vec![format!("10.99.0.{host}")]).unwrap();
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("ca-cert.pem"), ca.pem()).unwrap();

@@ -56,7 +56,8 @@ fn each_operation_of_a_per_io_volume_has_its_own_token_through_faults() {
     let writes = tokens.as_array().expect("a list").iter().filter(of_a_write).count();
     assert!(writes >= 4, "each part of a write has its own token: {tokens}");
 
-    let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let done = AtomicU64::new(0);
     std::thread::scope(|scope| {
         let io = scope.spawn(|| io_until(&stop, &done, &cluster));
         let wait_for_io = |what: &str| {
@@ -98,7 +99,8 @@ impl Client {
     fn open(cluster: &Cluster, fake_server: &FakeServer, boot: u64) -> Self {
         let (key, bytes) = fake_server.secrets()[0];
         let secret = Secret::new(KeyId(key), &bytes);
-        let (sdc, process) = (SdcId(77), ProcessId::from_bytes([3; 16]));
+        let sdc = SdcId(77);
+        let process = ProcessId::from_bytes([3; 16]);
         let token = Token {
             cluster: fake_server.cluster,
             key: KeyId(key),
@@ -142,7 +144,8 @@ impl Client {
 
     fn read(&mut self, pg_epochs: &[u64], chunk: u64, token: &[u8]) -> Result<(), RefusalCode> {
         self.sequence += 1;
-        let (vtree, index) = (VtreeId(2), ChunkIndex(chunk));
+        let vtree = VtreeId(2);
+        let index = ChunkIndex(chunk);
         let pg = PgId { pool: PoolId(1), index: pg_of(vtree, index, pg_epochs.len().try_into().expect("few")) };
         let io = IoHeader {
             session: self.session,

@@ -47,6 +47,7 @@ fn run(script: &str) {
         .env("PROGRAM", env!("CARGO_BIN_EXE_pflex"))
         .output()
         .unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && stdout.ends_with("passed\n"), "{stdout}{stderr}");
 }

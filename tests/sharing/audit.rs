@@ -32,9 +32,11 @@ impl LogsService for Collector {
 
 #[test]
 fn events_reach_the_collector_with_their_project() {
-    let (runtime, collector) = (tokio::runtime::Runtime::new().unwrap(), Collector::default());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let collector = Collector::default();
     let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
-    let (address, service) = (listener.local_addr().unwrap(), LogsServiceServer::new(collector.clone()));
+    let address = listener.local_addr().unwrap();
+    let service = LogsServiceServer::new(collector.clone());
     runtime.spawn(async move {
         let connections = incoming(listener, &TlsContext::plaintext());
         tonic::transport::Server::builder().add_service(service).serve_with_incoming(connections).await

@@ -13,13 +13,15 @@ use crate::{
 async fn two_csi_controllers_and_proxmox_share_a_cluster() {
     let Some(host) = Host::start("--mdm 1 --sds 2 --sdc 4") else { return };
     let [prod, test] = [("prod", "sdc3"), ("test", "sdc4")].map(|(project, client)| {
-        let (team, file) = (Team::create(&host, &format!("{project} --quota 64MiB")), host.home().join(project));
+        let team = Team::create(&host, &format!("{project} --quota 64MiB"));
+        let file = host.home().join(project);
         host.expect(0, &format!("project assign {project} sdc {client}"));
         std::fs::write(&file, team.key).unwrap();
         Driver::start_with(&host, 1, Some(file), None)
     });
 
-    let (own, other) = (prod.volume("pvc-1").await, test.volume("pvc-2").await);
+    let own = prod.volume("pvc-1").await;
+    let other = test.volume("pvc-2").await;
     let snapshot = prod.snapshot("snapshot-1", &own).await.unwrap().snapshot_id;
     prod.create(restore("pvc-3", 8 * MIB, &snapshot)).await.unwrap();
     prod.publish(&own, "sdc3", Mode::SingleNodeWriter).await.unwrap();
@@ -50,7 +52,8 @@ async fn two_csi_controllers_and_proxmox_share_a_cluster() {
 fn a_join_token_gives_no_way_to_the_volumes_of_others() {
     let cluster = crate::kit::Cluster::start();
     cluster.expect(0, "cluster authority rotate");
-    let (shop, bank) = (Team::create(&cluster, "shop"), Team::create(&cluster, "bank"));
+    let shop = Team::create(&cluster, "shop");
+    let bank = Team::create(&cluster, "bank");
     let token = "cluster join-token create --role sdc -o name --name";
     shop.ok("sdc add node1");
     bank.refused(&format!("{token} node1 --replace"), 4, "outside this project");

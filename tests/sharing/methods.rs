@@ -111,7 +111,8 @@ impl Generator {
     }
 
     fn field(&mut self, field: &FieldDescriptorProto, key: &str, bytes: &mut Vec<u8>) {
-        let (text, number) = (self.texts.get(key).cloned(), self.numbers.get(key).cloned());
+        let text = self.texts.get(key).cloned();
+        let number = self.numbers.get(key).cloned();
         let value = match (field.r#type(), text, number) {
             (Type::String, Some(all), _) => Ok(all[self.roll(all.len())].clone().into_bytes()),
             (Type::Message, ..) if self.roll(4) > 0 && field.name() != "calendar" => {
@@ -132,11 +133,12 @@ impl Generator {
 
 /// Returns the bytes of all replies, whether or not the method streams them.
 async fn call(channel: &Channel, key: &str, path: &str, request: Vec<u8>) -> Result<Vec<u8>, Status> {
-    let (mut grpc, mut request) = (tonic::client::Grpc::new(channel.clone()), Request::new(request.into()));
+    let mut grpc = tonic::client::Grpc::new(channel.clone());
+    let mut request = Request::new(request.into());
     request.metadata_mut().insert("authorization", format!("Bearer {key}").parse().unwrap());
     grpc.ready().await.unwrap();
-    let (mut replies, mut all) =
-        (grpc.server_streaming(request, path.parse().unwrap(), Raw).await?.into_inner(), Vec::new());
+    let mut replies = grpc.server_streaming(request, path.parse().unwrap(), Raw).await?.into_inner();
+    let mut all = Vec::new();
     while let Some(reply) = replies.message().await? {
         all.extend(reply);
     }
@@ -152,8 +154,10 @@ fn is_foreign(bytes: &[u8]) -> bool {
 async fn violation(planted: &str) -> Option<String> {
     let cluster =
         Cluster::start_in([("PLANTED_MDM_BUG", planted.to_owned())].into(), "--mdm 1 --sds 2 --sdc 1", |_, _| {});
-    let (shop, files) = (two_teams(&cluster), FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap());
-    let (before, mut generator) = (others(&cluster), Generator::new(&cluster, &files));
+    let shop = two_teams(&cluster);
+    let files = FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap();
+    let before = others(&cluster);
+    let mut generator = Generator::new(&cluster, &files);
     let channel = Channel::from_shared(format!("http://{}", cluster.at(8001))).unwrap().connect().await.unwrap();
     let mut answered = 0;
     for service in files.file.iter().flat_map(|file| &file.service) {
@@ -165,10 +169,8 @@ async fn violation(planted: &str) -> Option<String> {
             }
             let is_open = required_in_project(&path).is_some();
             for round in 0..if is_open { REQUESTS_PER_METHOD } else { 2 } {
-                let (request, path) = (
-                    generator.message(method.input_type()),
-                    if round == 1 { format!("{PREFIX}{path}") } else { path.clone() },
-                );
+                let request = generator.message(method.input_type());
+                let path = if round == 1 { format!("{PREFIX}{path}") } else { path.clone() };
                 let named_foreign = is_foreign(&request);
                 let reply = call(&channel, &shop.key, &path, request.clone()).await;
                 answered += usize::from(reply.is_ok());

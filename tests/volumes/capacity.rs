@@ -89,10 +89,12 @@ fn start(random: &mut StdRng) -> (Cluster, Vec<Daemon>) {
     POOLS.iter().for_each(|pool| drop(cluster.expect(0, &format!("pool create {pool} --domain default --pgs 16"))));
     let mut rack = Vec::new();
     for n in 1..=4 {
-        let (name, dir) = (format!("sds{n}"), cluster.dir().join(format!("sds{n}")));
+        let name = format!("sds{n}");
+        let dir = cluster.dir().join(format!("sds{n}"));
         let mut config = fs::read_to_string(dir.join("config.toml")).unwrap_or_else(|_| new_server(&cluster, n));
         for pool in POOLS {
-            let (path, mib) = (dir.join(pool), random.random_range(256..400) * if n == 2 { 3 } else { 1 });
+            let path = dir.join(pool);
+            let mib = random.random_range(256..400) * if n == 2 { 3 } else { 1 };
             let device = format!("path = {path:?}\nsize_bytes = \"{mib}MiB\"\nsparse = true\npool = \"{pool}\"");
             writeln!(config, "\n[[device]]\n{device}").unwrap();
         }
@@ -125,7 +127,8 @@ fn new_server(cluster: &Cluster, n: u16) -> String {
 
 fn run_random_operations(cluster: &Cluster, name: &str, random: &mut StdRng) -> Chain {
     cluster.expect(0, &format!("volume create {name} --size 64MiB --pool {name}"));
-    let (mut disk, mut chain) = (attach(cluster, name), Chain::new());
+    let mut disk = attach(cluster, name);
+    let mut chain = Chain::new();
     for step in 0..40 {
         let first = random.random_range(0..(CHUNKS - 2) * BLOCKS_PER_CHUNK);
         let count = random.random_range(1..=[4, 2 * BLOCKS_PER_CHUNK][step % 2]);
@@ -170,11 +173,13 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
         ["pool", "volume", "snapshot"].map(|noun| cluster.json(&format!("{noun} list -o json")));
     let figure =
         |list: &Value, name: &str, key: &str| rows(list).find(|row| row["name"] == name).unwrap()[key].as_u64();
-    let (mut differences, empty) = (Vec::new(), Chain::new());
+    let mut differences = Vec::new();
+    let empty = Chain::new();
     for (pool, volume, chain) in [("a", "a", &chains[0]), ("b", "b", &chains[1]), ("default", "demo", &empty)] {
         let least = if is_rebuilt { chain.allocated_if_backfilled() } else { chain.allocated() };
         let expected = least..=chain.allocated();
-        let (used, allocated) = (figure(&pools, pool, "used_bytes"), figure(&volumes, volume, "allocated_bytes"));
+        let used = figure(&pools, pool, "used_bytes");
+        let allocated = figure(&volumes, volume, "allocated_bytes");
         if !used.is_some_and(|used| expected.contains(&used)) {
             differences.push(format!("pool {pool}: USED is {used:?}, not {expected:?}"));
         }
@@ -184,7 +189,8 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
         // After a rebuild, skip the oldest snapshot: only it stores whole chunks, which a resync may have shrunk to
         // their written blocks.
         for (at, snapshot) in chain.snapshots.iter().enumerate().skip(is_rebuilt.into()) {
-            let (found, expected) = (figure(&snapshots, snapshot, "reclaimable_bytes"), chain.freed_by_deleting(at));
+            let found = figure(&snapshots, snapshot, "reclaimable_bytes");
+            let expected = chain.freed_by_deleting(at);
             if found != Some(expected) {
                 differences.push(format!("deleting {snapshot} frees {found:?}, not {expected}"));
             }
@@ -197,7 +203,8 @@ fn differences(cluster: &Cluster, chains: &[Chain; 2], is_rebuilt: bool) -> Vec<
 /// alone.
 fn check_writable_estimate(cluster: &Cluster, seed: u64) {
     let pool = cluster.json("pool show b -o json");
-    let (left, capacity) = (number(&pool, "writable_bytes") / MIB, number(&pool, "capacity_bytes") / MIB);
+    let left = number(&pool, "writable_bytes") / MIB;
+    let capacity = number(&pool, "capacity_bytes") / MIB;
     assert!(left + number(&pool, "used_bytes") / MIB <= capacity + CHUNKS, "{pool}");
     cluster.expect(0, "volume create filler --size 1GiB --pool b");
     let mut disk = attach(cluster, "filler");

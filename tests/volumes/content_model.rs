@@ -108,9 +108,11 @@ impl Model {
     /// Chooses a random volume operation that is valid in the model's current state. `number` must be unique.
     pub(crate) fn choose(&self, random: &mut StdRng, number: u64) -> Step {
         let writable = || self.0.iter().filter(|(_, volume)| !volume.read_only).map(|(name, _)| name.clone());
-        let (has_room, name) = (self.0.len() < MAX_VOLUMES, format!("n{number}"));
+        let has_room = self.0.len() < MAX_VOLUMES;
+        let name = format!("n{number}");
         loop {
-            let (volume, any) = (writable().choose(random).unwrap(), self.0.keys().choose(random).unwrap().clone());
+            let volume = writable().choose(random).unwrap();
+            let any = self.0.keys().choose(random).unwrap().clone();
             let is_own_snapshot =
                 |name: &&String| name.rsplit_once('@').is_some_and(|(of, _)| of == volume) && self.0[*name].read_only;
             let snapshot = self.0.keys().filter(is_own_snapshot).choose(random).cloned();

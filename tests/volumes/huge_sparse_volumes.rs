@@ -26,10 +26,12 @@ pub(crate) fn data_extents(cluster: &Cluster, name: &str) -> Vec<(u64, u64)> {
 
 #[test]
 fn differences_exports_and_imports_cost_by_the_data_in_both_token_modes() {
-    let (cluster, dir) = (Cluster::start_with("--device-size 2TiB"), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start_with("--device-size 2TiB");
+    let dir = tempfile::tempdir().unwrap();
     for mode in ["lease", "per-io"] {
         cluster.expect(0, &format!("volume create {mode} --size 3TiB --token-mode {mode}"));
-        let (mut disk, last) = (attach(&cluster, mode), 3 * TIB - BLOCK);
+        let mut disk = attach(&cluster, mode);
+        let last = 3 * TIB - BLOCK;
         for offset in [0, TIB, last] {
             disk.write(offset, &block(1), false).unwrap();
         }

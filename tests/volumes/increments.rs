@@ -64,7 +64,9 @@ fn a_diff_covers_writes_trims_and_shrinks() {
 
 #[test]
 fn another_cluster_imports_a_chain_whole_or_not_at_all() {
-    let (from, to, dir) = (with_history(), Cluster::start(), tempfile::tempdir().unwrap());
+    let from = with_history();
+    let to = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     let [a, b, c, truncated] = ["a", "b", "c", "cut"].map(|name| dir.path().join(name).display().to_string());
     from.expect(0, &format!("volume export v@a {a}"));
     from.expect(0, &format!("volume export v@b {b} --since a"));

@@ -48,11 +48,14 @@ fn the_command_line_reads_units_and_says_what_it_assumed() {
 fn the_console_reads_the_same_units_and_its_key_as_an_editor_saved_it() {
     let cluster = Cluster::start();
     let key = cluster.expect(0, "key create automation --role admin -o name");
-    let (config, key_file) = (cluster.dir().join("mgmt1/config.toml"), cluster.dir().join("key"));
+    let config = cluster.dir().join("mgmt1/config.toml");
+    let key_file = cluster.dir().join("key");
     // Save the key file as UTF-16 with a byte-order mark and CRLF, as PowerShell's `>` writes it.
     std::fs::write(&key_file, &encodings(&key)[3]).unwrap();
     std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let (mdm, listen, dir) = (cluster.at(8001), cluster.at(5000), cluster.dir().join("mgmt1"));
+    let mdm = cluster.at(8001);
+    let listen = cluster.at(5000);
+    let dir = cluster.dir().join("mgmt1");
     let text = format!("mdm = ['{mdm}']\nlisten = '{listen}'\ndata_dir = {dir:?}\nkey_file = {key_file:?}\n");
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(config, text + "idle_timeout_s = '1h30m'\n").unwrap();

@@ -91,7 +91,8 @@ fn stream(hour: u64) -> Vec<u8> {
     let origin = |hour: u64| json!({"name": format!("db@h{hour}"), "id": format!("{hour}-0")});
     let since = hour.checked_sub(1).map(origin);
     let header = json!({"snapshot": origin(hour), "since": since, "size_bytes": 2 * MIB, "encrypted": false});
-    let (header, data) = (frame(1, 0, header.to_string().as_bytes()), frame(2, hour * BLOCK, &block(hour + 1)));
+    let header = frame(1, 0, header.to_string().as_bytes());
+    let data = frame(2, hour * BLOCK, &block(hour + 1));
     let body = [&b"PFLEXVOL\x01\0\0\0"[..], &header, &data].concat();
     let end = frame(4, 0, ring::digest::digest(&ring::digest::SHA256, &body).as_ref());
     [body, end].concat()
@@ -112,7 +113,8 @@ fn is_mapped(cluster: &Cluster, snapshot: &str) -> bool {
 
 #[test]
 fn a_chain_longer_than_the_limits_of_snapshots_layers_and_open_files_is_imported() {
-    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     let import = |name: &str, hours: std::ops::Range<u64>| {
         let file = |hour: u64| {
             let path = dir.path().join(hour.to_string());
@@ -127,7 +129,8 @@ fn a_chain_longer_than_the_limits_of_snapshots_layers_and_open_files_is_imported
     // This import begins as a clone of the previous one, and so inherits 100 snapshot layers.
     assert_eq!(import("second", 150..180), 30);
     for (name, hours) in [("first@h50", 51), ("first", 150), ("second@h150", 151), ("second", 180)] {
-        let (mut disk, mut next) = (attach(&cluster, name), block(1));
+        let mut disk = attach(&cluster, name);
+        let mut next = block(1);
         (0..hours).for_each(|hour| expect_block(&mut disk, hour * BLOCK, hour + 1));
         disk.read(hours * BLOCK, &mut next).unwrap();
         assert!(next.iter().all(|byte| *byte == 0), "{name} has a later hour");
@@ -136,7 +139,8 @@ fn a_chain_longer_than_the_limits_of_snapshots_layers_and_open_files_is_imported
 
 #[test]
 fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
-    let (cluster, stream) = (Cluster::start(), stream(0));
+    let cluster = Cluster::start();
+    let stream = stream(0);
     let file = cluster.dir().join("full.pfx");
     fs::write(&file, &stream).unwrap();
     let mut first = Running::import(&cluster, "a", &stream);
@@ -159,7 +163,8 @@ fn an_import_leaves_a_running_one_alone_and_replaces_a_killed_one() {
 
 #[test]
 fn an_import_goes_on_when_its_access_token_is_replaced() {
-    let (cluster, stream) = (Cluster::start(), stream(0));
+    let cluster = Cluster::start();
+    let stream = stream(0);
     for words in ["user create alice --role operator --password-stdin", "login alice --password-stdin"] {
         let mut command = Running::start(&cluster, "", words);
         command.feed(b"correct horse battery\n");
@@ -188,8 +193,8 @@ fn exports_share_a_mapping_and_a_signal_ends_it() {
         assert_eq!(export.exit_status(), Some(1));
         assert!(!is_mapped(&cluster, "demo@a"), "{signal:?}");
     }
-    let (first, under_nohup) =
-        (Running::export(&cluster, "", "demo@a"), Running::export(&cluster, "trap '' HUP", "demo@a"));
+    let first = Running::export(&cluster, "", "demo@a");
+    let under_nohup = Running::export(&cluster, "trap '' HUP", "demo@a");
     under_nohup.signal(Signal::HUP);
     assert!(first.finish() && is_mapped(&cluster, "demo@a"));
     assert!(under_nohup.finish() && !is_mapped(&cluster, "demo@a"));

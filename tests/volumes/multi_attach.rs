@@ -74,7 +74,8 @@ fn concurrent_sector_writes_are_all_kept_and_a_read_only_mapping_cannot_write() 
     let stop = AtomicBool::new(false);
     let written = std::thread::scope(|scope| {
         let write = |writer: usize| {
-            let (cluster, stop) = (&cluster, &stop);
+            let cluster = &cluster;
+            let stop = &stop;
             move || {
                 let mut disk = open(cluster, writer % 2, "shared");
                 let mut n = 0;

@@ -81,7 +81,8 @@ pub(crate) fn perform(cluster: &Cluster, model: &mut Model, step: &Step, crash: 
 
 /// Starts a cluster with two pools and a volume in each, and returns it with its model.
 pub(crate) fn start() -> (Cluster, Model) {
-    let (cluster, mut model) = (Cluster::start_with("--mdm 3 --sds 3 --sdc 1 --devices 2"), Model::default());
+    let cluster = Cluster::start_with("--mdm 3 --sds 3 --sdc 1 --devices 2");
+    let mut model = Model::default();
     cluster.expect(0, "settings set readmission.most_ms=1000");
     cluster.expect(0, "pool create other --domain default --pgs 8");
     for server in ["sds1", "sds2"] {

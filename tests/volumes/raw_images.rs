@@ -66,7 +66,8 @@ impl Drop for LoopDevice {
 
 #[test]
 fn images_keep_their_bytes_and_stay_sparse_through_files_pipes_and_devices() {
-    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     let [image, copy, disk, key] = ["image", "copy", "disk", "key"].map(|name| dir.path().join(name));
     let expected = write_image(&image, 0);
     let bytes = &expected[..LENGTH as usize];
@@ -118,7 +119,8 @@ fn images_keep_their_bytes_and_stay_sparse_through_files_pipes_and_devices() {
 
 #[test]
 fn a_refused_failed_or_interrupted_transfer_leaves_nothing_behind() {
-    let (cluster, dir) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let dir = tempfile::tempdir().unwrap();
     let [image, stream, qcow2] = ["image", "stream", "qcow2"].map(|name| dir.path().join(name).display().to_string());
     write_image(Path::new(&image), 0);
     fs::write(&qcow2, b"QFI\xfb\0\0\0\x03").unwrap();

@@ -12,7 +12,8 @@ const STATIC_CHUNKS: u64 = 64;
 /// Counts the PGs whose primary was on device `from`, and whose replica has moved from there to `to`.
 fn count_moved_primaries(before: &Value, after: &Value, from: &str, to: &str) -> usize {
     let has = |row: &Value, device: &str| row["in_sync"].as_array().is_some_and(|on| on.iter().any(|on| on == device));
-    let (before, after) = (before.as_array().expect("a list"), after.as_array().expect("a list"));
+    let before = before.as_array().expect("a list");
+    let after = after.as_array().expect("a list");
     let moved = before.iter().filter(|row| row["primary_device"] == from && !has(row, to));
     moved.filter(|row| after.iter().any(|now| now["id"] == row["id"] && has(now, to) && !has(now, from))).count()
 }
@@ -54,7 +55,8 @@ fn adding_and_draining_servers_never_degrades_a_pg() {
         // With only two servers left, a drained device's replicas must all go to the other device of its server.
         cluster.expect(0, "sds drain sds3 --wait --timeout 120s");
         let rows = cluster.json("device list --sds sds2 -o json");
-        let (device, sibling) = (number(&rows[0], "id"), number(&rows[1], "id"));
+        let device = number(&rows[0], "id");
+        let sibling = number(&rows[1], "id");
         let before = cluster.json("pg list -o json");
         cluster.expect(0, &format!("device drain {device} --wait --timeout 120s"));
         let after = cluster.json("pg list -o json");

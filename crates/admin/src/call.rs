@@ -109,8 +109,8 @@ impl Admin {
         rows_of: fn(Page) -> Vec<Row>,
     ) -> Result<Vec<Row>, MdmError> {
         self.retry_read(|connection| async {
-            let (mut pages, mut rows) =
-                (self.open(connection, method.path, request.clone()).await?.into_inner(), Vec::new());
+            let mut pages = self.open(connection, method.path, request.clone()).await?.into_inner();
+            let mut rows = Vec::new();
             while let Some(page) = pages.message().await? {
                 rows.extend(rows_of(page));
             }
@@ -142,8 +142,10 @@ impl Admin {
         if !self.is_stale {
             return self.mdm.read(self.timeouts, call).await;
         }
-        let (members, deadline) = (self.mdm.members(), self.timeouts.deadline);
-        let (mut last, mut timed_out) = (Status::unavailable("no MDM is configured"), false);
+        let members = self.mdm.members();
+        let deadline = self.timeouts.deadline;
+        let mut last = Status::unavailable("no MDM is configured");
+        let mut timed_out = false;
         // Try each MDM briefly, then each again with more time, which a long list may need.
         for limit in [MEMBER_TIMEOUT.min(deadline), deadline / members.len().max(1) as u32] {
             for _ in &members {
@@ -179,7 +181,8 @@ impl Admin {
         path: &'static str,
         message: In,
     ) -> Result<Response<Streaming<Out>>, Status> {
-        let (request, path) = (self.request(message), PathAndQuery::from_static(path));
+        let request = self.request(message);
+        let path = PathAndQuery::from_static(path);
         self.client(connection).await?.server_streaming(request, path, ProstCodec::default()).await
     }
 

@@ -15,7 +15,8 @@ impl Admin {
         while let Some(oldest) =
             all.events.first().map(|event| event.revision).filter(|_| all.more && all.events.len() < wanted)
         {
-            (request.before_revision, request.limit) = (oldest, (wanted - all.events.len()) as u32);
+            request.before_revision = oldest;
+            request.limit = (wanted - all.events.len()) as u32;
             let page = mdm_read!(self, Insight.events(request.clone()))?;
             all.more = page.more && !page.events.is_empty();
             all.events.splice(..0, page.events);

@@ -71,7 +71,8 @@ fn width(pg: &Pg) -> usize {
 /// Returns the position and the id of each listed device.
 fn positioned(pg: &Pg) -> impl Iterator<Item = (usize, u32)> {
     let source = pg.replica_device_ids.iter().position(|device| *device == pg.leaving_device_id);
-    let (width, devices) = (width(pg), pg.replica_device_ids.iter().copied().enumerate());
+    let width = width(pg);
+    let devices = pg.replica_device_ids.iter().copied().enumerate();
     devices.map(move |(at, device)| (source.filter(|_| at == width).unwrap_or(at), device))
 }
 
@@ -114,7 +115,8 @@ mod tests {
 
     #[test]
     fn a_coded_pg_is_active_only_with_all_replicas_and_a_complete_holder_in_service_at_each_position() {
-        let (all, state_of) = ([1, 2, 3, 4, 5, 6], |pg: Pg, down: &[u32]| state(&pg, |id| !down.contains(&id)));
+        let all = [1, 2, 3, 4, 5, 6];
+        let state_of = |pg: Pg, down: &[u32]| state(&pg, |id| !down.contains(&id));
         assert_eq!(state_of(coded(&[1, 2, 3], &all, 0), &[]), PgState::Active);
         assert_eq!(state_of(coded(&[1, 2], &all, 0), &[]), PgState::Degraded);
         assert_eq!(state_of(coded(&[1, 2, 3], &all[..5], 0), &[]), PgState::Degraded);

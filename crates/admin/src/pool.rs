@@ -11,7 +11,8 @@ use crate::{Admin, MdmError, mdm_read, mdm_write};
 impl Admin {
     /// Creates a pool, and fails unless the result has the requested scheme.
     pub async fn create_pool(&self, request: CreatePoolRequest) -> Result<Pool, MdmError> {
-        let (object, wanted) = (format!("pool {}", request.name), request.erasure);
+        let object = format!("pool {}", request.name);
+        let wanted = request.erasure;
         let refusal =
             |why| MdmError::Refused(grpc_error_status::status(Reason::Precondition, format!("{object}: {why}")).into());
         // A leader older than 0.5.0 would ignore the scheme, and create a replicated pool.
@@ -36,14 +37,18 @@ pub struct Protection {
 impl Protection {
     /// Returns `None` for a replicated pool.
     pub fn of(row: &PoolRow) -> Option<Self> {
-        let (pool, coding) = (row.pool.as_ref()?, row.coding.as_ref()?);
-        let (name, erasure, needed) = (&pool.name, pool.erasure?, width(pool));
+        let pool = row.pool.as_ref()?;
+        let coding = row.coding.as_ref()?;
+        let name = &pool.name;
+        let erasure = pool.erasure?;
+        let needed = width(pool);
         let scheme = format!(
             "is erasure-coded {erasure}: it survives the loss of any {}, and stores {} bytes for a byte of sealed data",
             fault_domains(erasure.parity_shards),
             f64::from(needed) / f64::from(erasure.data_shards.max(1))
         );
-        let (found, to_heal) = (coding.fault_domains, needed + 1);
+        let found = coding.fault_domains;
+        let to_heal = needed + 1;
         let healing = if coding.can_heal {
             Ok(format!("can heal: its devices are on {}", fault_domains(found)))
         } else if row.pgs_unavailable > 0 {

@@ -72,7 +72,8 @@ impl ClientUsage {
     }
 
     fn warning(&self, volume: &str, revoked: Revoked) -> Option<String> {
-        let (client, writes) = (&self.client, self.may_write && self.live_attachment().is_none_or(|it| !it.read_only));
+        let client = &self.client;
+        let writes = self.may_write && self.live_attachment().is_none_or(|it| !it.read_only);
         let is_nvme_host = self.answer.as_ref().is_some_and(|usage| usage.is_nvme_host);
         match (self.device(), revoked) {
             (Some(path), Revoked::All) if is_nvme_host => Some(format!(
@@ -140,7 +141,8 @@ impl Admin {
         client: &str,
         revoked: Revoked,
     ) -> Result<Option<String>, MdmError> {
-        let (mut volume, rows) = (self.volume(volume).await?, self.clients(client).await?);
+        let mut volume = self.volume(volume).await?;
+        let rows = self.clients(client).await?;
         volume.mappings.retain(|mapping| rows.iter().flat_map(|row| &row.sdc).any(|sdc| sdc.id == mapping.sdc_id));
         let hosts = self.hosts(&volume.mappings, &rows).await?;
         let usage = ask(self.tls(), volume.id, &volume.mappings, &rows, Some(&hosts), WARNING_TIMEOUT).await;

@@ -136,7 +136,8 @@ impl Repository {
 
     /// Checks that the packs of each volume's newest backup exist, and goes back in time while they do not.
     pub(crate) async fn audit(&self, cleanup: &Cleanup) -> Result<()> {
-        let (mut backups, mut incomplete) = (self.backups_of(cleanup).await?, BTreeMap::new());
+        let mut backups = self.backups_of(cleanup).await?;
+        let mut incomplete = BTreeMap::new();
         for backup in &backups {
             // One that has been replaced stays marked, unless its objects have returned.
             let Some(why) = self.why_incomplete(&backup.id) else { continue };
@@ -185,7 +186,8 @@ impl Repository {
 
     /// The credentials may forbid this.
     async fn forget_renewals(&self) {
-        let (mut receipts, is_ours) = (Vec::new(), |key: &String| key.trim_start_matches(LOCKS).parse::<u64>().is_ok());
+        let mut receipts = Vec::new();
+        let is_ours = |key: &String| key.trim_start_matches(LOCKS).parse::<u64>().is_ok();
         drop(self.scan(LOCKS, |object| receipts.extend(Some(object.key).filter(is_ours))).await);
         drop(self.remove(receipts).await);
     }

@@ -93,7 +93,8 @@ impl FromStr for ProcessIdentity {
         let parsed = text.strip_prefix(SCHEME).and_then(|rest| {
             let mut roles = rest.split('/');
             let cluster = ClusterId(Uuid::try_parse(roles.next()?).ok()?);
-            let (role, id) = (roles.next()?.parse().ok()?, roles.next()?.parse().ok()?);
+            let role = roles.next()?.parse().ok()?;
+            let id = roles.next()?.parse().ok()?;
             roles.next().is_none().then_some(Self { cluster, role, id })
         });
         // Accept only the canonical spelling of the identity URI, which is all that the built-in CA issues.

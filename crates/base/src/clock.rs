@@ -50,7 +50,8 @@ pub fn rfc3339(ms: u64) -> String {
     const CYCLE_MS: u64 = 146_097 * 86_400_000;
     let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(ms % CYCLE_MS);
     let year = u64::from(at.year().unsigned_abs()) + ms / CYCLE_MS * 400;
-    let (month, day) = (u8::from(at.month()), at.day());
+    let month = u8::from(at.month());
+    let day = at.day();
     let (hour, minute, second, millisecond) = at.to_hms_milli();
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{millisecond:03}Z")
 }

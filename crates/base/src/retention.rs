@@ -123,7 +123,8 @@ mod tests {
         let mut backups = backups();
         backups[7].taken_at_ms = u64::MAX;
         assert_eq!(kept(&backups, [1, 0, 0, 0]), ["12-27T12", "09-02T00"]);
-        (backups[7].taken_at_ms, backups[7].finished_at_ms) = (0, 1);
+        backups[7].taken_at_ms = 0;
+        backups[7].finished_at_ms = 1;
         assert_eq!(kept(&backups, [1, 0, 0, 0]), ["12-27T12", "09-02T00"]);
     }
 }

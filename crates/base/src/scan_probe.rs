@@ -14,7 +14,8 @@ pub fn take_longest() -> usize {
 
 /// Runs a check that only debug builds make, without recording its scans.
 pub fn unrecorded<T>(check: impl FnOnce() -> T) -> T {
-    let (before, result) = (LONGEST.get(), check());
+    let before = LONGEST.get();
+    let result = check();
     LONGEST.set(before);
     result
 }

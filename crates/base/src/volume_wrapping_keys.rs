@@ -190,9 +190,11 @@ impl ClientKey {
     /// # Errors
     /// When the system has no random numbers.
     pub fn wrap(&self, key: &VolumeKey) -> Result<Vec<u8>, KeyError> {
-        let (mut key, mut nonce) = (Zeroizing::new(key.to_vec()), [0; NONCE_LEN]);
+        let mut key = Zeroizing::new(key.to_vec());
+        let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| KeyError::Random)?;
-        let (nonce_of, aad) = (Nonce::assume_unique_for_key(nonce), Aad::from(PURPOSE));
+        let nonce_of = Nonce::assume_unique_for_key(nonce);
+        let aad = Aad::from(PURPOSE);
         let tag = self.key.seal_in_place_separate_tag(nonce_of, aad, &mut key).map_err(|_| KeyError::Random)?;
         Ok([nonce.as_slice(), &key, tag.as_ref()].concat())
     }
@@ -247,7 +249,8 @@ mod tests {
 
     #[test]
     fn every_key_of_a_file_unwraps_and_the_first_one_wraps() {
-        let (a, b) = ("a".repeat(64), "b".repeat(64));
+        let a = "a".repeat(64);
+        let b = "b".repeat(64);
         let ring = load(format!("# since March\n{b}\n\n{a} # retired\n")).unwrap();
         assert_eq!(ring.fingerprints(), [key('b').fingerprint(), key('a').fingerprint()]);
         assert_ne!(key('a').fingerprint(), key('b').fingerprint());
@@ -262,7 +265,8 @@ mod tests {
 
     #[test]
     fn a_key_file_is_read_as_editors_save_it() {
-        let (a, b) = ("A".repeat(64), "b".repeat(64));
+        let a = "A".repeat(64);
+        let b = "b".repeat(64);
         let texts = [format!("{a}\n{b}"), format!("{a} \n\u{feff}{b}\n\n")];
         let read = texts.iter().flat_map(|text| text_file::encodings(text)).map(|it| load(it).unwrap().fingerprints());
         assert_eq!(read.collect::<Vec<_>>(), [[key('a').fingerprint(), key('b').fingerprint()]; 18]);

@@ -64,7 +64,9 @@ where
     let started = Instant::now();
     let mut tasks = JoinSet::new();
     for client in clients {
-        let (client, args, next) = (client.clone(), args.clone(), next.clone());
+        let client = client.clone();
+        let args = args.clone();
+        let next = next.clone();
         tasks.spawn(async move {
             let mut latencies = Latencies::default();
             loop {

@@ -26,7 +26,10 @@ pub(crate) async fn run(kind: Kind, args: &LoadArgs, at: Vec<Endpoint>) -> anyho
     let ready = Arc::new(Barrier::new(args.clients as usize));
     let mut clients = JoinSet::new();
     for n in 0..args.clients {
-        let (system, at, ready, duration) = (args.system, at.clone(), ready.clone(), args.duration());
+        let system = args.system;
+        let at = at.clone();
+        let ready = ready.clone();
+        let duration = args.duration();
         clients.spawn(async move {
             let client = Client::open(system, &at, n).await.with_context(|| format!("client {n}"));
             ready.wait().await;

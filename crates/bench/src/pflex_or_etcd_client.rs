@@ -66,7 +66,8 @@ impl Client {
     pub(crate) async fn write_within(&mut self, timeouts: CallTimeouts) -> anyhow::Result<()> {
         match self {
             Self::Pflex { client, names, turn } => {
-                let (name, new_name) = (names[*turn].clone(), names[1 - *turn].clone());
+                let name = names[*turn].clone();
+                let new_name = names[1 - *turn].clone();
                 client
                     .write(timeouts, |connection, request| {
                         let rename =

@@ -91,11 +91,13 @@ const OPERATIONS: [(&str, Operation); 14] = [
 pub(crate) async fn run(args: &ScaleArgs, at: Vec<Endpoint>) -> anyhow::Result<String> {
     let connect =
         || Admin { timeouts: TIMEOUTS, ..Admin::new(MdmClient::new("scale", at.clone(), &TlsContext::plaintext())) };
-    let (admin, console) = (connect(), Console::log_in(&args.console).await?);
+    let admin = connect();
+    let console = Console::log_in(&args.console).await?;
     fill(args, &admin, (0..FILLERS).map(|_| connect()).collect()).await?;
     let leader = mdm_read!(admin, Cluster.status(pb::ClusterStatusRequest::default()))?.leader;
     let pid = |name: &str| anyhow::Ok(fs::read_to_string(args.dir.join(name).join("pid"))?.trim().parse()?);
-    let (leader, follower) = (pid(&format!("mdm{leader}"))?, pid(&format!("mdm{}", leader % 3 + 1))?);
+    let follower = pid(&format!("mdm{}", leader % 3 + 1))?;
+    let leader = pid(&format!("mdm{leader}"))?;
     let pids = [leader, pid("mgmt1")?, follower, pid("sds1")?, pid(CLIENT)?];
 
     // The first pass lets the processes finish with the new volumes.
@@ -146,7 +148,8 @@ async fn fill(args: &ScaleArgs, admin: &Admin, fillers: Vec<Admin>) -> anyhow::R
 }
 
 async fn create(admin: &Admin, name: &str) -> anyhow::Result<()> {
-    let (name, pool) = (name.to_owned(), "default".to_owned());
+    let name = name.to_owned();
+    let pool = "default".to_owned();
     let request = pb::CreateVolumeRequest { name, pool, size_bytes: 1 << 16, ..Default::default() };
     mdm_write!(admin, Admin.create_volume(request))?;
     Ok(())
@@ -190,7 +193,9 @@ impl Operation {
 
     async fn perform(self, admin: &Admin, console: &Console) -> anyhow::Result<()> {
         let named = |name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false };
-        let (volume, object, sdc) = (SUBJECT.to_owned(), format!("volume {SUBJECT}"), CLIENT.to_owned());
+        let volume = SUBJECT.to_owned();
+        let object = format!("volume {SUBJECT}");
+        let sdc = CLIENT.to_owned();
         match self {
             Self::ShowVolume => _ = mdm_read!(admin, Admin.list_volumes(named(SUBJECT)))?,
             Self::Why => _ = mdm_read!(admin, Insight.why(pb::WhyRequest { stale: false, object }))?,
@@ -247,7 +252,8 @@ impl Console {
     /// Returns the answer with its headers.
     async fn get(&self, path: &str) -> anyhow::Result<String> {
         let Self { address, cookie } = self;
-        let (mut stream, mut answer) = (TcpStream::connect(address).await?, Vec::new());
+        let mut stream = TcpStream::connect(address).await?;
+        let mut answer = Vec::new();
         let request =
             format!("GET {path} HTTP/1.1\r\nhost: {address}\r\ncookie: {cookie}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;

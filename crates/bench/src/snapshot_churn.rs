@@ -40,7 +40,8 @@ pub(crate) async fn run(args: &ChurnArgs, at: Vec<Endpoint>) -> anyhow::Result<S
     let mut clients: Vec<_> =
         (0..args.clients).map(|n| Churner { client: connect(n), volume: format!("churn-{n}"), taken: 0 }).collect();
     try_join_all(clients.iter().map(Churner::create_volume)).await?;
-    let (done, mut series) = (Cell::new(0), vec![sample(args.pid, 0)?]);
+    let done = Cell::new(0);
+    let mut series = vec![sample(args.pid, 0)?];
     for n in 1..=args.samples {
         let until = args.operations * n / args.samples;
         try_join_all(clients.iter_mut().map(|client| client.churn(&done, until))).await?;

@@ -51,7 +51,9 @@ impl Gpt {
     /// Returns the entry of a partition named `pflex` over these bytes.
     pub fn entry(&self, kind: Uuid, id: Uuid, bytes: Range<u64>) -> Vec<u8> {
         let mut entry = [kind.to_bytes_le(), id.to_bytes_le()].concat();
-        let (first, last, attributes) = (bytes.start / self.sector_bytes, bytes.end / self.sector_bytes - 1, 0);
+        let first = bytes.start / self.sector_bytes;
+        let last = bytes.end / self.sector_bytes - 1;
+        let attributes = 0;
         entry.extend([first, last, attributes].into_iter().flat_map(u64::to_le_bytes));
         entry.extend(PARTITION_NAME.encode_utf16().flat_map(u16::to_le_bytes));
         entry
@@ -72,7 +74,8 @@ impl Gpt {
 
     fn header(&self, own_sector: u64, other_sector: u64, table_sector: u64, table: &[u8]) -> Vec<u8> {
         const REVISION: u32 = 0x0001_0000;
-        let (first_usable, last_usable) = (2 + self.table_sectors(), self.backup_sector() - 1);
+        let first_usable = 2 + self.table_sectors();
+        let last_usable = self.backup_sector() - 1;
         let table_crc = crc32(&table[..(ENTRIES * ENTRY_BYTES) as usize]);
         let mut header = b"EFI PART".to_vec();
         // The zeros are the GPT header's checksum and a reserved field.

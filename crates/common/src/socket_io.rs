@@ -194,7 +194,8 @@ mod tests {
 
     #[test]
     fn the_last_bytes_of_a_large_message_do_not_grow_its_buffer() {
-        let (context, mut input) = (&mut Context::from_waker(Waker::noop()), BytesMut::new());
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut input = BytesMut::new();
         let capacities = [LARGE - 100, 100].map(|length| {
             assert!(poll_fill(Pin::new(&mut &vec![1; length][..]), context, &mut input, LARGE).is_ready());
             input.capacity()
@@ -204,7 +205,8 @@ mod tests {
 
     #[test]
     fn little_of_an_expected_large_message_is_read_before_its_size_is_known() {
-        let (context, mut input) = (&mut Context::from_waker(Waker::noop()), BytesMut::with_capacity(READ_SIZE));
+        let context = &mut Context::from_waker(Waker::noop());
+        let mut input = BytesMut::with_capacity(READ_SIZE);
         let mut stream = &vec![1; 3 * LARGE][..];
         for needed in [8, LARGE] {
             assert!(poll_fill_before_large(Pin::new(&mut stream), context, &mut input, needed).is_ready());

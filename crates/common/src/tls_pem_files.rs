@@ -169,8 +169,10 @@ mod tests {
     fn keys_and_certificates_are_read_as_editors_save_them() {
         let dir = tempfile::tempdir().unwrap();
         let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-        let (certificates, keys) = (pair.cert.pem(), pair.signing_key.serialize_pem());
-        let (certificates, keys) = (text_file::encodings(&certificates), text_file::encodings(&keys));
+        let certificates = pair.cert.pem();
+        let keys = pair.signing_key.serialize_pem();
+        let certificates = text_file::encodings(&certificates);
+        let keys = text_file::encodings(&keys);
         assert!(!keys.is_empty());
         for (certificate, key) in certificates.iter().zip(&keys) {
             for (file, bytes) in [(CA_CERTIFICATE, certificate), (SERVER_CERTIFICATE, certificate), (SERVER_KEY, key)] {

@@ -199,11 +199,14 @@ impl Certificates {
         if tls.process_identity().is_none() || mdm.is_empty() {
             return;
         }
-        let (certificates, client) = (Self(dir), MdmClient::new(kind, mdm.clone(), &tls));
+        let certificates = Self(dir);
+        let client = MdmClient::new(kind, mdm.clone(), &tls);
         // A separate client, whose connections present the certificate even to a local MDM.
         let presenting_client = MdmClient::new(kind, mdm.clone(), &tls.presenting_certificate());
         let anonymous = MdmClient::new(kind, mdm, &tls.anonymous());
-        let (mut shown, mut was_out_of_date, mut next) = (certificates.read_chain(), false, Instant::now());
+        let mut shown = certificates.read_chain();
+        let mut was_out_of_date = false;
+        let mut next = Instant::now();
         loop {
             // A co-located process may share these files and have renewed the certificate.
             let now = certificates.read_chain();
@@ -363,7 +366,8 @@ mod tests {
         let mut params = CertificateParams::default();
         let member = "pflex://00000000-0000-0000-0000-000000000007/sds/3";
         params.subject_alt_names.push(SanType::URI(member.try_into().unwrap()));
-        (params.not_before, params.not_after) = (date_time_ymd(year, 1, 1), date_time_ymd(year, 4, 1));
+        params.not_before = date_time_ymd(year, 1, 1);
+        params.not_after = date_time_ymd(year, 4, 1);
         let chain = params.self_signed(&certificates.load_or_create_key().unwrap()).unwrap().pem();
         pb::Certificates { authorities: chain.clone(), chain, valid_ms: 90 * DAY_MS }
     }
@@ -371,7 +375,8 @@ mod tests {
     #[test]
     fn a_renewal_time_from_a_clock_that_was_ahead_delays_no_renewal() {
         let dir = tempfile::tempdir().unwrap();
-        let (certificates, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        let certificates = Certificates::in_data_dir(dir.path());
+        let now = start_of(2030);
         let issued = issued_in(&certificates, 2030);
         certificates.write(&issued).unwrap();
         std::fs::write(certificates.dir().join(DUE), start_of(2040).to_string()).unwrap();
@@ -387,7 +392,8 @@ mod tests {
     #[test]
     fn a_certificate_from_a_leader_with_a_wrong_clock_does_not_replace_a_valid_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (certificates, now) = (Certificates::in_data_dir(dir.path()), start_of(2030));
+        let certificates = Certificates::in_data_dir(dir.path());
+        let now = start_of(2030);
         certificates.write(&issued_in(&certificates, 2030)).unwrap();
         for wrong_year in [2029, 2031] {
             let error = certificates

@@ -14,7 +14,8 @@ const JOB_TIME: Duration = Duration::from_millis(20);
 fn main() -> Result<(), CodecError> {
     println!("instructions {}", instruction_set());
     for scheme in Scheme::ALL {
-        let (k, length) = (scheme.data_shards(), STRIPE_DATA / scheme.data_shards());
+        let k = scheme.data_shards();
+        let length = STRIPE_DATA / scheme.data_shards();
         let mut memory: Vec<u8> = (0..2 * STRIPE_DATA + BLOCK).map(|i| (i % 251) as u8).collect();
         let aligned = memory.as_ptr().align_offset(BLOCK);
         let mut shards: Vec<_> = memory[aligned..].chunks_mut(length).take(scheme.total_shards()).collect();
@@ -35,7 +36,8 @@ fn main() -> Result<(), CodecError> {
 /// Reading the clock is a system call, so it is done once for each `batch` of calls.
 fn nanoseconds(batch: u32, mut job: impl FnMut() -> Result<(), CodecError>) -> Result<u128, CodecError> {
     job()?;
-    let (start, mut calls) = (cpu_time(), 0);
+    let start = cpu_time();
+    let mut calls = 0;
     while cpu_time() - start < JOB_TIME {
         (0..batch).try_for_each(|_| job())?;
         calls += batch;

@@ -55,10 +55,12 @@ impl Scheme {
         if available.len() < k {
             return Err(CodecError::TooFewShards { scheme: self, available: available.len() });
         }
-        let (mut sources, mut inputs) = ([0; Self::MAX_DATA_SHARDS], [&[][..]; Self::MAX_DATA_SHARDS]);
+        let mut sources = [0; Self::MAX_DATA_SHARDS];
+        let mut inputs = [&[][..]; Self::MAX_DATA_SHARDS];
         let ascending = self.positions().filter_map(|next| available.iter().find(|(position, _)| *position == next));
         for (i, (position, shard)) in ascending.take(k).enumerate() {
-            (sources[i], inputs[i]) = (position.index(), shard.as_ref());
+            sources[i] = position.index();
+            inputs[i] = shard.as_ref();
         }
         compute(&sources[..k], &inputs[..k], missing.iter_mut().map(|(position, shard)| (*position, shard.as_mut())));
         Ok(())
@@ -100,7 +102,8 @@ impl Scheme {
 
     /// Checks that the shards have distinct positions of this scheme and one length, and returns it.
     fn check_shards(self, shards: impl Iterator<Item = (ShardPosition, usize)>) -> Result<usize, CodecError> {
-        let (mut seen, mut first_length) = ([false; Self::MAX_SHARDS], None);
+        let mut seen = [false; Self::MAX_SHARDS];
+        let mut first_length = None;
         for (position, length) in shards {
             if position.index() >= self.total_shards() {
                 return Err(CodecError::NoSuchPosition { scheme: self, position });

@@ -8,7 +8,8 @@ pub(crate) static NIBBLE_PRODUCTS: [[[u8; 16]; 2]; 256] = {
     let mut products = [[[0; 16]; 2]; 256];
     let mut entry = 0;
     while entry < 256 * 16 {
-        let (factor, nibble) = (entry / 16, entry % 16);
+        let factor = entry / 16;
+        let nibble = entry % 16;
         products[factor][0][nibble] = shift_and_add(factor as u8, nibble as u8);
         products[factor][1][nibble] = shift_and_add(factor as u8, (nibble as u8) << 4);
         entry += 1;
@@ -24,7 +25,8 @@ pub(crate) fn multiply(factor: u8, byte: u8) -> u8 {
 
 /// Returns 1/`byte`, which is `byte`^254 = `byte`^(2 + 4 + ... + 128) for any byte but zero.
 pub(crate) fn inverse(byte: u8) -> u8 {
-    let (mut power, mut product) = (byte, 1);
+    let mut power = byte;
+    let mut product = 1;
     for _ in 1..8 {
         power = multiply(power, power);
         product = multiply(product, power);

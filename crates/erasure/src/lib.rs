@@ -45,7 +45,8 @@
 //! use pflex_erasure::{Scheme, ShardPosition};
 //!
 //! let scheme: Scheme = "2+1".parse()?;
-//! let (mut parity, mut lost) = ([0; 4], [0; 2]);
+//! let mut parity = [0; 4];
+//! let mut lost = [0; 2];
 //! scheme.encode(&[b"abcd", b"efgh"], &mut [&mut parity])?;
 //!
 //! // Bytes 1 and 2 of shard 0, from the same bytes of the other shards.

@@ -57,7 +57,8 @@ fn coded_blocks_count_at_their_ratio_while_the_pool_compresses() {
 
 #[test]
 fn ages_are_never_too_high_and_stay_close() {
-    let (mut ages, now) = (WriteAges::default(), 86_400);
+    let mut ages = WriteAges::default();
+    let now = 86_400;
     assert_eq!(ages.age(0, YEAR), Duration::ZERO);
     (10..=now).for_each(|second| ages.record(second, Duration::from_secs(second)));
     let age = |version| ages.age(version, Duration::from_secs(now)).as_secs();

@@ -17,10 +17,12 @@ fn pressure_rises_between_half_of_the_working_space_and_the_reserve() {
 
 #[test]
 fn limits_fill_a_holder_up_to_its_working_space_and_no_further() {
-    let (usable, shard) = (1024 * MIB, MIB / 4);
+    let usable = 1024 * MIB;
+    let shard = MIB / 4;
     let space = WorkingSpace::of_device(usable);
     // One PG writes, and learns a new limit whenever it has to wait.
-    let (others, mut sealed) = (100 * MIB, 0);
+    let others = 100 * MIB;
+    let mut sealed = 0;
     let mut limit = PgLimit::new(usable, space, others, 8, sealed);
     loop {
         match limit.admit(sealed, shard, shard) {
@@ -39,7 +41,8 @@ fn credit_slows_writers_gradually() {
     let space = WorkingSpace::from_bytes(400);
     // The blocks that are written while 1,000 are sealed.
     let written = |free| {
-        let (mut credit, pressure) = (Credit::default(), space.pressure(free));
+        let mut credit = Credit::default();
+        let pressure = space.pressure(free);
         let after_a_seal = |_| {
             credit.earn(1, pressure);
             std::iter::from_fn(|| credit.try_spend(1, pressure, true).then_some(())).count()
@@ -53,7 +56,8 @@ fn credit_slows_writers_gradually() {
 
 #[test]
 fn credit_is_bounded_and_needed_only_while_sealing_can_help() {
-    let (mut credit, slight) = (Credit::default(), WorkingSpace::from_bytes(1 << 40).pressure((1 << 39) - 1));
+    let mut credit = Credit::default();
+    let slight = WorkingSpace::from_bytes(1 << 40).pressure((1 << 39) - 1);
     assert!(credit.try_spend(256, Pressure::NONE, true) && credit.try_spend(256, Pressure::FULL, false));
     assert!(!credit.try_spend(1, slight, true));
     credit.earn(u32::MAX, slight);

@@ -79,7 +79,8 @@ impl Arbiter {
 
     /// Puts a plan in force.
     pub fn adopt(&mut self, plan: Plan) {
-        (self.plan, self.unplanned) = (Arc::new(plan), None);
+        self.plan = Arc::new(plan);
+        self.unplanned = None;
     }
 
     /// Returns whether a primary on `proposer` may now exclude a replica or a holder on `target`, a server that is
@@ -90,7 +91,9 @@ impl Arbiter {
         }
         let asked = self.asked.entry((proposer, target)).or_insert((now, now));
         asked.1 = now;
-        let (waited, from, to) = (now.saturating_sub(asked.0), Node::Server(proposer), Node::Server(target));
+        let waited = now.saturating_sub(asked.0);
+        let from = Node::Server(proposer);
+        let to = Node::Server(target);
         if self.is_warm(now) && !self.table.is_present(now, to) {
             return true;
         }
@@ -153,7 +156,8 @@ mod tests {
 
     /// Lets servers 1 and 2 report every 100 ms, and server 1 ask to evict server 2 from second 5 on. Returns the delay.
     fn delay_ms(report: impl Fn(u32, Duration) -> Option<Vec<crate::Report>>, plan: Option<Plan>) -> u128 {
-        let (mut arbiter, start) = (Arbiter::default(), Duration::from_secs(5));
+        let mut arbiter = Arbiter::default();
+        let start = Duration::from_secs(5);
         let mut times = (0..).map(|step| Duration::from_millis(100) * step);
         let granted = times.find(|now| {
             for (id, links) in [1, 2].into_iter().filter_map(|id| Some((id, report(id, *now)?))) {
@@ -192,7 +196,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_does_not_readmit_a_server_that_is_still_cut_off() {
-        let (mut arbiter, now) = (Arbiter::default(), Duration::from_secs(100));
+        let mut arbiter = Arbiter::default();
+        let now = Duration::from_secs(100);
         arbiter.table.record(now, server(1), 1, vec![link(2, None)]);
         arbiter.table.record(now, server(2), 1, vec![link(1, Some(60))]);
         arbiter.table.record(now, server(3), 1, vec![link(9, Some(60))]);

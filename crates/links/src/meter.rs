@@ -155,7 +155,8 @@ mod tests {
 
     /// Reports on one probe every 50 ms.
     fn after(probes: u32, outcome: impl Fn(u32) -> Outcome) -> Report {
-        let (mut meter, step) = (Meter::default(), Duration::from_millis(50));
+        let mut meter = Meter::default();
+        let step = Duration::from_millis(50);
         (0..probes).for_each(|nth| meter.record(step * nth, step * nth, outcome(nth)));
         meter.report(step * probes, Node::Server(SdsId(1)))
     }
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn a_late_timeout_does_not_hide_a_newer_answer() {
-        let (mut meter, at) = (Meter::default(), Duration::from_millis);
+        let mut meter = Meter::default();
+        let at = Duration::from_millis;
         meter.record(at(900), at(900), Outcome::Answered(RTT));
         [0, 250, 500, 750].into_iter().for_each(|sent| meter.record(at(1_250), at(sent), Outcome::Lost));
         assert!(!meter.is_down());

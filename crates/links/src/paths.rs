@@ -128,7 +128,8 @@ impl Paths {
         if !is_due && !self.is_unsettled(now) {
             return Vec::new();
         }
-        (self.round, self.last_round) = (self.round + 1, Some(now));
+        self.round += 1;
+        self.last_round = Some(now);
         let has_large = self.round.is_multiple_of(LARGE_ROUNDS) || now >= self.last_large + LARGE_INTERVAL;
         if has_large {
             self.last_large = now;
@@ -136,7 +137,8 @@ impl Paths {
         let is_sound = |path: &Path| {
             path.is_preferred && !path.missed_last() && !path.is_avoided(now) && path.state() == State::Good
         };
-        let (needs_fallback, mut probes) = (!self.paths.iter().any(is_sound), Vec::new());
+        let needs_fallback = !self.paths.iter().any(is_sound);
+        let mut probes = Vec::new();
         for (index, path) in self.paths.iter_mut().enumerate() {
             let is_asked = path.is_preferred || needs_fallback || is_used(index);
             let is_large_due = has_large || path.meter.lacks_large();
@@ -146,7 +148,8 @@ impl Paths {
             if is_asked && is_large_due && path.answered & 1 == 1 {
                 probes.push(PathProbe { is_large: true, ..probe });
             }
-            (path.asked, path.answered) = (path.asked << 1 | u8::from(is_asked), path.answered << 1);
+            path.asked = path.asked << 1 | u8::from(is_asked);
+            path.answered <<= 1;
         }
         probes
     }
@@ -286,12 +289,20 @@ impl Path {
         self.has_fault() || self.fault.is_some_and(|fault| now < fault.last_seen + fault.hold)
     }
 
-    /// Lower is better. A fallback counts only once it has answered.
-    fn rank(&self, now: Duration) -> (State, bool, bool) {
+    /// A fallback counts only once it has answered.
+    fn rank(&self, now: Duration) -> Rank {
         let state = self.fault.map_or(State::Good, |fault| fault.state);
         let state = if self.is_preferred || self.works() { state } else { State::Down };
-        (state, self.is_avoided(now), !self.is_preferred)
+        Rank { state, is_avoided: self.is_avoided(now), is_fallback: !self.is_preferred }
     }
+}
+
+/// Orders paths from the best to the worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    state: State,
+    is_avoided: bool,
+    is_fallback: bool,
 }
 
 #[cfg(test)]
@@ -314,7 +325,8 @@ mod tests {
 
     impl Network {
         fn new(preferred: &[bool], interval: Duration) -> Self {
-            let (paths, sent) = (Paths::new(preferred.iter().copied()), vec![0; preferred.len()]);
+            let paths = Paths::new(preferred.iter().copied());
+            let sent = vec![0; preferred.len()];
             let mut network = Self { paths, now: Duration::ZERO, interval, pending: Vec::new(), sent };
             network.run(20, &[GOOD; 4]);
             network
@@ -380,7 +392,8 @@ mod tests {
     #[test]
     fn peers_take_turns_until_one_misses_a_probe() {
         for count in [1, 7, 20] {
-            let (mut peers, mut now) = (Vec::from_iter((0..count).map(|_| Paths::new([true, true]))), Duration::ZERO);
+            let mut peers = Vec::from_iter((0..count).map(|_| Paths::new([true, true])));
+            let mut now = Duration::ZERO;
             let mut tick = |peers: &mut [Paths], dead: Option<usize>| {
                 now += ROUND;
                 let due = Paths::turns(now, &Vec::from_iter(peers.iter().map(|paths| (paths, None))), ROUND);
@@ -401,7 +414,8 @@ mod tests {
 
     #[test]
     fn a_peer_is_probed_out_of_turn_when_it_falls_silent() {
-        let (network, unprobed) = (Network::new(&[true, true], ROUND), Paths::new([true, true]));
+        let network = Network::new(&[true, true], ROUND);
+        let unprobed = Paths::new([true, true]);
         let is_due = |it: &Network, silent| Paths::turns(it.now, &[(&it.paths, silent), (&unprobed, None)], ROUND)[0];
         assert!(!is_due(&network, None) && !is_due(&network, Some(network.now - 2 * ROUND)));
         assert!(is_due(&network, Some(network.now - ROUND / 2)));
@@ -415,7 +429,8 @@ mod tests {
             let mut network = Network::new(&[true, true], ROUND);
             network.run(300, &states);
             network.interval = 30 * ROUND;
-            let (verdict, unprobed) = (network.paths.paths[0].state(), Paths::new([true, true]));
+            let verdict = network.paths.paths[0].state();
+            let unprobed = Paths::new([true, true]);
             assert_ne!(verdict, State::Good);
             for _ in 0..600 {
                 network.run(1, &states);

@@ -74,7 +74,8 @@ struct Link {
 
 impl Link {
     fn new(candidate: Candidate, now: Duration) -> Self {
-        let (meter, suspect_until) = (Meter::default(), Duration::ZERO);
+        let meter = Meter::default();
+        let suspect_until = Duration::ZERO;
         Self { candidate, began: now, meter, last_probe: None, large_due: now, suspect_until }
     }
 
@@ -127,7 +128,8 @@ impl Schedule {
         if self.links.len() < MAX_ROUTINE + MAX_TROUBLED || self.links.contains_key(&peer) {
             let link = self.links.entry(peer).or_insert_with(|| Link::new(*candidate, now));
             if !link.is_watched(now) {
-                (link.large_due, link.last_probe) = (now, None);
+                link.large_due = now;
+                link.last_probe = None;
             }
             link.suspect_until = now + SUSPECT_FOR;
         }

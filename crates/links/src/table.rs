@@ -190,8 +190,8 @@ impl Table {
             // The peer answers some probes, so it runs.
             State::Lossy | State::DropsLarge => true,
             State::Down => {
-                let (both_heard, ago) =
-                    (reporter.contact.0.max(peer.contact.0), |it| reporter.reported_at.saturating_sub(it));
+                let both_heard = reporter.contact.0.max(peer.contact.0);
+                let ago = |it| reporter.reported_at.saturating_sub(it);
                 let needed = if matches!(link.peer, Node::Mdm(_)) { MDM_OVERLAP } else { OVERLAP };
                 let overlap = reporter.reported_at.min(peer.contact.1).saturating_sub(ago(link.age).max(both_heard));
                 // A slow schedule may not have probed the peer since its return.
@@ -239,7 +239,8 @@ pub(crate) mod tests {
 
     /// Server 1 probes server 2 for five minutes. Returns the seconds in which their link is avoided.
     fn avoided(fails: impl Fn(u64) -> bool, life_of_peer: impl Fn(u64) -> Option<u128>) -> Vec<u64> {
-        let (mut table, mut since) = (Table::default(), None);
+        let mut table = Table::default();
+        let mut since = None;
         let is_avoided = |second: &u64| {
             let now = Duration::from_secs(*second);
             since = fails(*second).then(|| since.unwrap_or(*second));

@@ -22,7 +22,8 @@ pub fn process_pages(components: &[Component], tls: &TlsContext) -> impl Stream<
         let address = if addresses.management.is_empty() { addresses.api } else { addresses.management };
         for (path, extension) in [("health", "json"), ("metrics", "txt")] {
             let name = format!("{path}/{kind}/{}.{extension}", component.name);
-            let (address, tls) = (address.clone(), tls.clone());
+            let address = address.clone();
+            let tls = tls.clone();
             fetches.push(async move { (name, fetch(&address, path, &tls).await) });
         }
     }

@@ -111,7 +111,8 @@ pub fn cuts(hosts: usize, graph: u64) -> Vec<Fault> {
 
 /// Returns random faults. `below(n)` draws a number below n.
 pub fn random_faults(hosts: usize, below: &mut dyn FnMut(usize) -> usize) -> Vec<Fault> {
-    let (mut links, one) = (pairs(hosts), below(hosts));
+    let mut links = pairs(hosts);
+    let one = below(hosts);
     let rooms: Vec<_> = (0..hosts).map(|_| below(3)).collect();
     let shape = below(4);
     match shape {
@@ -125,7 +126,8 @@ pub fn random_faults(hosts: usize, below: &mut dyn FnMut(usize) -> usize) -> Vec
         let port = [None, None, None, Some(Port::Data), Some(Port::Data), Some(Port::Api), Some(Port::Raft)][below(7)];
         (port, if below(4) == 0 { 10 + below(11) as u8 } else { 100 }, below(4))
     };
-    let (common, mut faults) = (draw(), Vec::new());
+    let common = draw();
+    let mut faults = Vec::new();
     for (a, b) in links {
         let (port, loss_percent, direction) = if shape == 3 { draw() } else { common };
         let ways = [(a, b), (b, a)].into_iter().enumerate().filter(|(way, _)| *way != direction);
@@ -149,7 +151,8 @@ mod tests {
 
     /// Three hosts have everything, with two copies. Host 3 has only a client.
     fn choices(faults: &[(usize, usize, Option<Port>)]) -> Vec<Hosts> {
-        let (three, data) = (Hosts::from([0, 1, 2]), pairs(3).into_iter().map(|(a, b)| (Hosts::from([a, b]), 1)));
+        let three = Hosts::from([0, 1, 2]);
+        let data = pairs(3).into_iter().map(|(a, b)| (Hosts::from([a, b]), 1));
         let site =
             Site { hosts: 4, mdms: three.clone(), servers: three, clients: (0..4).collect(), data: data.collect() };
         let fault = |(from, to, port): &(_, _, _)| Fault { from: *from, to: *to, port: *port, loss_percent: 100 };

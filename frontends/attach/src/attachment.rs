@@ -84,7 +84,8 @@ impl Attachment {
 
     /// Whether [`Change::reconcile`] has anything to do.
     pub(crate) fn needs_reconciling(&self) -> bool {
-        let (record, link) = (self.record(), self.link());
+        let record = self.record();
+        let link = self.link();
         match (&record.instance, link) {
             (Some(Instance { failure: Some(_), boot_id: boot, .. }), _) if *boot == boot_id() => {
                 lock(&self.state).is_failure_unreported
@@ -260,7 +261,8 @@ impl Change<'_> {
     fn try_create_device(&mut self, instance: &Instance) -> Result<(), Status> {
         let failed = |error: io::Error| Status::internal(format!("cannot create the device: {error}"));
         self.update(|record| record.begin(instance.clone())).map_err(failed)?;
-        let (record, link) = (self.attachment.record(), self.new_link(instance.id, instance.driver).map_err(failed)?);
+        let record = self.attachment.record();
+        let link = self.new_link(instance.id, instance.driver).map_err(failed)?;
         lock(&self.attachment.state).link = Some(Arc::clone(&link));
         let sockets = link.connect(instance.driver.connections()).ok_or_else(|| match link.condition() {
             (AttachmentState::Failed, reason) => Status::failed_precondition(reason),
@@ -281,7 +283,8 @@ impl Change<'_> {
         if !device.exists() {
             return Err(io::Error::new(io::ErrorKind::NotFound, REMOVED));
         }
-        let (record, link) = (self.attachment.record(), self.new_link(device.id, device.driver)?);
+        let record = self.attachment.record();
+        let link = self.new_link(device.id, device.driver)?;
         device.adopt(&spec(&record, device.id), &link)?;
         lock(&self.attachment.state).link = Some(link);
         info!(volume = record.volume, device = device.name(), "device adopted");
@@ -348,7 +351,8 @@ impl Change<'_> {
         instance.driver.remove_leftovers(instance.id);
         self.release(&record, &instance);
         let mut state = lock(&self.attachment.state);
-        (state.link, state.record.instance) = (None, None);
+        state.link = None;
+        state.record.instance = None;
         Ok(())
     }
 
@@ -362,7 +366,8 @@ impl Change<'_> {
 
     fn new_link(&self, id: Uuid, driver: Driver) -> io::Result<Arc<Link>> {
         let attachment = self.attachment;
-        let (dir, changed) = (attachment.record().client_dir, attachment.changed.clone());
+        let dir = attachment.record().client_dir;
+        let changed = attachment.changed.clone();
         Ok(Arc::new(Link::new(dir, attachment.reference(id), driver.data_offset(), changed)?))
     }
 

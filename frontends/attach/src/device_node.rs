@@ -11,7 +11,8 @@ use crate::Paths;
 /// Returns `/dev/NAME` for a device of a sysfs class. Creates the node if needed: a container's `/dev` does not follow
 /// the kernel.
 pub(crate) fn ensure(class: &str, name: &str) -> io::Result<PathBuf> {
-    let (node, number) = (Path::new("/dev").join(name), number(class, name)?);
+    let node = Path::new("/dev").join(name);
+    let number = number(class, name)?;
     if !std::fs::metadata(&node).is_ok_and(|found| found.rdev() == number) {
         let kind = if class == "block" { FileType::BlockDevice } else { FileType::CharacterDevice };
         remove_if_exists(&node)?;
@@ -52,7 +53,8 @@ pub(crate) fn set_attribute(device: &str, attribute: &str, value: &str) {
 /// Points the volume's stable link at `device`. systemd mounts only paths that udev knows, so udev is told as well.
 /// It starts LVM or RAID on the device only if `activates`.
 pub(crate) fn publish(paths: &Paths, volume: &str, device: &str, activates: bool) -> io::Result<()> {
-    let (node, link) = (ensure("block", device)?, paths.link_dir().join(volume));
+    let node = ensure("block", device)?;
+    let link = paths.link_dir().join(volume);
     if !std::fs::canonicalize(&link).is_ok_and(|target| target == node) {
         std::fs::create_dir_all(paths.link_dir())?;
         // Volume names do not start with a dot.
@@ -61,7 +63,8 @@ pub(crate) fn publish(paths: &Paths, volume: &str, device: &str, activates: bool
         std::os::unix::fs::symlink(&node, &temporary)?;
         std::fs::rename(&temporary, &link)?;
     }
-    let (file, line) = (paths.udev_file(device), udev_line(volume) + if activates { "PFLEX_ACTIVATE=1\n" } else { "" });
+    let file = paths.udev_file(device);
+    let line = udev_line(volume) + if activates { "PFLEX_ACTIVATE=1\n" } else { "" };
     if !paths.is_private() && !std::fs::read_to_string(&file).is_ok_and(|known| known == line) {
         file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
         // Not for a device that a guest may already use.

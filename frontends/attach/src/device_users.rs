@@ -15,7 +15,8 @@ use crate::{
 /// Returns why `device` is in use, as the predicate of a sentence, or `None` if it is idle. Blocks while it has dirty
 /// pages and its IO is paused.
 pub(crate) fn find(device: &str) -> io::Result<Option<String>> {
-    let (node, number) = (device_node::ensure("block", device)?, device_node::number("block", device)?);
+    let node = device_node::ensure("block", device)?;
+    let number = device_node::number("block", device)?;
     // An exclusive open fails for a mount in any namespace, and for swap, LVM and the like.
     let file = match OpenOptions::new().read(true).custom_flags(libc::O_EXCL).open(node) {
         Ok(file) => file,

@@ -51,9 +51,12 @@ impl Client {
             exit_reason: Arc::default(),
         };
         let mdms = config.sdc.mdm.clone();
-        let ((ready, volumes), shutdown) = (oneshot::channel(), Shutdown::new());
+        let (ready, volumes) = oneshot::channel();
+        let shutdown = Shutdown::new();
         let embedding = Embedding { data: shared.driver.handle(), ready };
-        let (ended, stop, context) = (Arc::clone(&shared.exit_reason), shutdown.clone(), tls.clone());
+        let ended = Arc::clone(&shared.exit_reason);
+        let stop = shutdown.clone();
+        let context = tls.clone();
         let thread = thread::Builder::new().name("pflex-control".into()).spawn(move || {
             let why = catch_unwind(AssertUnwindSafe(|| run_control(config, context, embedding, stop)));
             ended.get_or_init(|| why.unwrap_or_else(|_panic| Error::panicked()));
@@ -96,7 +99,8 @@ impl Connecting {
     /// # Errors
     /// When the SDC cannot start, or the timeout is over.
     pub fn wait(self, timeout: Option<Duration>) -> Result<Client, Error> {
-        let (Self { volumes, mut control, mdms, tls }, timeout) = (self, timeout.unwrap_or(Duration::MAX));
+        let Self { volumes, mut control, mdms, tls } = self;
+        let timeout = timeout.unwrap_or(Duration::MAX);
         match control.shared.driver.block_on(async { tokio::time::timeout(timeout, volumes).await }) {
             Ok(Ok(volumes)) => Ok(Client { volumes, control }),
             Ok(Err(_ended)) => {

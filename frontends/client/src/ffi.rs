@@ -126,7 +126,8 @@ unsafe extern "C" fn pflex_disconnect(client: *mut Client) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pflex_open(client: Option<&Client>, name: *const c_char, volume: *mut *mut Volume) -> c_int {
     catch_errors(|| {
-        let (client, result) = (client.ok_or_else(|| null("client"))?, required(volume, "volume")?);
+        let client = client.ok_or_else(|| null("client"))?;
+        let result = required(volume, "volume")?;
         // SAFETY: not null, and a C string by the contract.
         let name = unsafe { CStr::from_ptr(required(name, "name")?.as_ptr()) };
         let volume = Box::new(client.open(&name.to_string_lossy())?);
@@ -147,7 +148,8 @@ extern "C" fn pflex_close(volume: Option<Box<Volume>>) -> c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn pflex_get_info(volume: Option<&Volume>, info: *mut RawInfo) -> c_int {
     on_volume(volume, |volume| {
-        let (result, info) = (required(info, "info")?, volume.info());
+        let result = required(info, "info")?;
+        let info = volume.info();
         let info = RawInfo { size: info.size.0, alignment: info.minimum_block, read_only: info.read_only.into() };
         // SAFETY: not null, and writable by the contract.
         unsafe { result.write(info) };
@@ -370,7 +372,8 @@ impl BlockedSignals {
     fn all() -> Self {
         // SAFETY: zeros are a valid `sigset_t`, and the pointers are to locals.
         unsafe {
-            let (mut all, mut before) = (mem::zeroed(), mem::zeroed());
+            let mut all = mem::zeroed();
+            let mut before = mem::zeroed();
             libc::sigfillset(&raw mut all);
             libc::pthread_sigmask(libc::SIG_BLOCK, &raw const all, &raw mut before);
             Self(before)

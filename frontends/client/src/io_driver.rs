@@ -89,7 +89,8 @@ impl Driver {
     }
 
     fn drive<T>(&self, future: impl Future<Output = T>) -> T {
-        let (mut future, mut waiting) = (pin!(future), None);
+        let mut future = pin!(future);
+        let mut waiting = None;
         self.shared.runtime.block_on(poll_fn(|context| {
             let outcome = future.as_mut().poll(context);
             // A call that completes at once runs no engine task, so it must not keep the standby thread from running
@@ -179,7 +180,8 @@ mod tests {
 
     #[test]
     fn tasks_run_on_the_standby_thread_until_a_caller_waits_and_then_on_the_caller() {
-        let (driver, caller) = (Driver::start(Duration::from_micros(100)).unwrap(), thread::current().id());
+        let driver = Driver::start(Duration::from_micros(100)).unwrap();
+        let caller = thread::current().id();
         for _round in 0..3 {
             let (sender, receiver) = mpsc::channel();
             driver.spawn(async move { sender.send(thread::current().id()).unwrap() });
@@ -195,7 +197,8 @@ mod tests {
 
     #[test]
     fn calls_that_never_wait_do_not_starve_the_tasks() {
-        let (driver, (sender, receiver)) = (Driver::start(Duration::from_micros(100)).unwrap(), mpsc::channel());
+        let driver = Driver::start(Duration::from_micros(100)).unwrap();
+        let (sender, receiver) = mpsc::channel();
         driver.run_queued();
         driver.spawn(async move { sender.send(()).unwrap() });
         while receiver.try_recv().is_err() {

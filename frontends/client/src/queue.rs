@@ -63,7 +63,8 @@ impl<T> Queue<T> {
 
     /// Adds a request. Returns the task's waker if the caller must wake it.
     pub(crate) fn submit(&self, request: Request, tag: T) -> Result<Option<Waker>, Error> {
-        let (data_bytes, mut state) = (request.data_bytes(), self.lock());
+        let data_bytes = request.data_bytes();
+        let mut state = self.lock();
         if state.running + state.completed.len() >= MAX_DEPTH || state.data_bytes + data_bytes > MAX_BYTES {
             return Err(Error::new(libc::EAGAIN, "the volume's request queue is full; poll for events first"));
         }
@@ -82,7 +83,9 @@ impl<T> Queue<T> {
             let outcome = AssertUnwindSafe(request.execute(backend)).catch_unwind().await;
             Completion { tag, outcome: outcome.unwrap_or_else(|_| Err(Error::panicked())), data_bytes }
         };
-        let (mut slots, mut submitted, mut completed) = (Slots::default(), Vec::new(), Vec::new());
+        let mut slots = Slots::default();
+        let mut submitted = Vec::new();
+        let mut completed = Vec::new();
         poll_fn(|context| {
             let mut state = self.lock();
             mem::swap(&mut state.submitted, &mut submitted);

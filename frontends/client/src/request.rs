@@ -36,7 +36,10 @@ impl Request {
     /// Validates access mode, bounds, alignment and length. The engine relies on these checks.
     pub(crate) fn check(&self, info: &ExportInfo) -> Result<(), Error> {
         let Some(range) = self.range() else { return Ok(()) };
-        let (name, size, offset, length) = (&info.name, info.size.0, range.offset.0, range.length.0);
+        let name = &info.name;
+        let size = info.size.0;
+        let offset = range.offset.0;
+        let length = range.length.0;
         if info.read_only && !matches!(self, Self::Read(_)) {
             return Err(Error::new(libc::EROFS, format!("{name} is mapped read-only")));
         }

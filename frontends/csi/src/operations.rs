@@ -74,7 +74,8 @@ mod tests {
 
     #[tokio::test]
     async fn calls_with_one_key_run_in_order_and_do_not_delay_other_keys() {
-        let (operations, finished) = (Operations::default(), Finished::default());
+        let operations = Operations::default();
+        let finished = Finished::default();
         let (release, released) = oneshot::channel();
         let mut first = Box::pin(operations.run("a", finished.clone().after(released, "first")));
         let mut later = ["second", "third"].map(|name| Box::pin(operations.run("a", finished.clone().at_once(name))));
@@ -91,7 +92,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_call_finishes_if_it_has_started_and_never_starts_otherwise() {
-        let (operations, finished) = (Operations::default(), Finished::default());
+        let operations = Operations::default();
+        let finished = Finished::default();
         let (release, released) = oneshot::channel();
         assert!(poll!(Box::pin(operations.run("a", finished.clone().after(released, "started")))).is_pending());
         assert!(poll!(Box::pin(operations.run("a", finished.clone().at_once("waiting")))).is_pending());

@@ -30,7 +30,8 @@ pub fn run(
     shutdown: Shutdown,
 ) -> BoxFuture<'static, ()> {
     let (sender, assignments) = watch::channel(Arc::default());
-    let (status, volumes) = (StatusBoard::default(), Volumes::of_client(volumes));
+    let status = StatusBoard::default();
+    let volumes = Volumes::of_client(volumes);
     let context = Context { mdm, sdc, cluster, assignments, status, volumes };
     Box::pin(async move {
         let replication = tokio::spawn(replication::run(context.clone(), shutdown.clone()));

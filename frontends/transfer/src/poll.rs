@@ -26,7 +26,9 @@ const MAX_REPLY_BYTES: usize = 64 << 20;
 
 /// Polls for ever, and publishes each change of the assignments.
 pub(crate) async fn run(context: &Context, keys: &WrappingKeys, assignments: &watch::Sender<Arc<WorkerAssignments>>) {
-    let (mut digest, mut is_worker, mut was_refused) = (0, false, false);
+    let mut digest = 0;
+    let mut is_worker = false;
+    let mut was_refused = false;
     loop {
         let started = Instant::now();
         let attempt = if is_worker { WORKER_TIMEOUT } else { IDLE_TIMEOUT };

@@ -69,7 +69,8 @@ impl StatusBoard {
             };
             let mut state = lock(&state);
             let progress = state.progress.as_mut().map(|progress| progress.report(Instant::now()));
-            let (problem, without_primary) = (state.problem.clone(), state.without_primary.clone());
+            let problem = state.problem.clone();
+            let without_primary = state.without_primary.clone();
             list.push(WorkerStatus { id, progress, problem, divergence: state.divergence, without_primary });
             true
         });

@@ -80,7 +80,8 @@ impl Devices for MemoryVolumes {
 
 impl Content {
     fn read(&self, range: ByteRange) -> Vec<u8> {
-        let (first, end) = (range.offset.0 / BLOCK, range.end().0.div_ceil(BLOCK));
+        let first = range.offset.0 / BLOCK;
+        let end = range.end().0.div_ceil(BLOCK);
         let mut data = vec![0; ((end - first) * BLOCK) as usize];
         for (index, block) in self.blocks.range(first..end) {
             data[((index - first) * BLOCK) as usize..][..block.len()].copy_from_slice(block);
@@ -89,7 +90,8 @@ impl Content {
     }
 
     fn write(&mut self, offset: u64, data: &[u8]) {
-        let (first, end) = (offset / BLOCK, (offset + data.len() as u64).div_ceil(BLOCK));
+        let first = offset / BLOCK;
+        let end = (offset + data.len() as u64).div_ceil(BLOCK);
         let mut blocks = self.read(ByteRange::new(first * BLOCK, (end - first) * BLOCK));
         blocks[(offset % BLOCK) as usize..][..data.len()].copy_from_slice(data);
         self.blocks.extend((first..).zip(blocks.chunks(BLOCK as usize).map(|block| Arc::new(block.to_vec()))));
@@ -135,7 +137,8 @@ impl Device for MemoryDevice {
         let base = since.map_or(Some(Content::default()), |id| self.volumes.0.lock().unwrap().get(&id).cloned());
         let Some(base) = base else { return Box::pin(ready(Err(IoError::Invalid("no such snapshot".to_owned())))) };
         self.with(|content| {
-            let (mut extents, mut offset) = (Extents::new(EXTENTS_PER_PAGE), range.offset.0);
+            let mut extents = Extents::new(EXTENTS_PER_PAGE);
+            let mut offset = range.offset.0;
             while offset < range.end().0 && !extents.is_full() {
                 let [ours, theirs] = [&*content, &base].map(|one| one.blocks.get(&(offset / BLOCK)).map(Arc::as_ptr));
                 let next = [&*content, &base].map(|one| one.blocks.range(offset / BLOCK..).next().map(|(at, _)| *at));

@@ -20,7 +20,8 @@ pub fn serve(mut queue: impl KernelQueue, volume: &Volume<Request>) -> io::Resul
     let descriptor = queue.fd().ok_or(io::ErrorKind::InvalidInput)?.try_clone_to_owned()?;
     #[expect(deprecated, reason = "its unsafe successor asks that the descriptor stays open, and this one is owned")]
     let readiness = volume.block_on(async { AsyncFd::with_interest(descriptor, Interest::READABLE) })?;
-    let (mut requests, mut data) = (Vec::new(), Vec::new());
+    let mut requests = Vec::new();
+    let mut data = Vec::new();
     while queue.fetch(|request| requests.push(request))? {
         let mut has_results = false;
         for request in requests.drain(..) {

@@ -94,7 +94,8 @@ fn main() -> Result<()> {
     wait_for_namespace(&standby)?;
     // As Linux does.
     nvme.io.data_pdu = MIB;
-    let (size, data) = (nbd.size(), Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(MIB)));
+    let size = nbd.size();
+    let data = Vec::from_iter(std::iter::repeat_with(rand::random::<u8>).take(MIB));
     // Through both, because large writes change a connection's buffers and its congestion control.
     for offset in (0..size).step_by(MIB) {
         nvme.io.write(1, offset, &data)?;
@@ -113,7 +114,8 @@ fn main() -> Result<()> {
         for round in 0..args.rounds {
             let (first, second): (&mut dyn Initiator, &mut dyn Initiator) =
                 if round % 2 == 0 { (&mut nvme, &mut nbd) } else { (&mut nbd, &mut nvme) };
-            let (first, second) = (job.run(first)?, job.run(second)?);
+            let first = job.run(first)?;
+            let second = job.run(second)?;
             rounds.push(if round % 2 == 0 { (first, second) } else { (second, first) });
         }
         let sorted = |figure: fn(&(f64, f64)) -> f64| {
@@ -121,7 +123,8 @@ fn main() -> Result<()> {
             figures.sort_by(f64::total_cmp);
             figures
         };
-        let (ratios, middle) = (sorted(|(nvme, nbd)| nvme / nbd), rounds.len() / 2);
+        let ratios = sorted(|(nvme, nbd)| nvme / nbd);
+        let middle = rounds.len() / 2;
         // The median's rank among the rounds has a standard deviation of half their number's square root.
         let margin = ((0.98 * f64::from(args.rounds).sqrt()).ceil() as usize).min(middle);
         println!(
@@ -169,8 +172,10 @@ struct Job {
 impl Job {
     /// Returns the requests per second.
     fn run(&self, initiator: &mut dyn Initiator) -> Result<f64> {
-        let (started, block) = (Instant::now(), self.length as u64);
-        let (mut running, mut done) = (0, 0_u32);
+        let started = Instant::now();
+        let block = self.length as u64;
+        let mut running = 0;
+        let mut done = 0_u32;
         loop {
             while running < self.depth && started.elapsed().as_secs_f64() < self.seconds {
                 initiator.send(rand::random_range(0..self.size / block) * block, self.length, &self.data)?;
@@ -183,7 +188,8 @@ impl Job {
             if initiator.receive(expected)?.len() != expected {
                 return Err("a reply has the wrong length".into());
             }
-            (running, done) = (running - 1, done + 1);
+            running -= 1;
+            done += 1;
         }
     }
 }

@@ -119,7 +119,8 @@ fn options(args: &Args, skipped: &mut Vec<(String, String)>) -> Result<Options, 
         // Clients on most machines make the choice between two sides matter.
         parameters.sdcs = 4;
     }
-    let (mut default, mut optional) = (nemeses::all(), nemeses::optional());
+    let mut default = nemeses::all();
+    let mut optional = nemeses::optional();
     if let Some(scheme) = args.features.erasure {
         parameters.servers = scheme.servers();
         default.extend(nemeses::for_coded_pools());

@@ -24,7 +24,8 @@ pub fn execute(options: &Options, command: String, skipped: Vec<(String, String)
         print_note(format!("warning: cannot connect to the OTLP endpoint ({why}); telemetry is lost until it is up"));
     }
     let reported = run(options, &is_interrupted).and_then(|mut verdict| {
-        (verdict.command, verdict.skipped) = (command, skipped);
+        verdict.command = command;
+        verdict.skipped = skipped;
         if is_interrupted() {
             verdict.failures.push("the run was interrupted, so its final checks are incomplete".to_owned());
         }

@@ -33,7 +33,10 @@ impl LeaderWatch {
         let stop = Arc::new(AtomicBool::new(false));
         let leader = Arc::new(Mutex::new(Leader { mdm: None, confirmed: Instant::now() }));
         let spawn = |index| {
-            let (access, journal, stop, leader) = (access.clone(), journal.clone(), stop.clone(), leader.clone());
+            let access = access.clone();
+            let journal = journal.clone();
+            let stop = stop.clone();
+            let leader = leader.clone();
             thread::spawn(move || poll(index, &access, &journal, &leader, &stop))
         };
         Self { threads: (0..MAX_MDMS).map(spawn).collect(), stop }

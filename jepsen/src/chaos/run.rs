@@ -241,7 +241,9 @@ fn inject(
     nemeses: &mut [(&'static str, Box<dyn Nemesis>)],
     verdict: &mut Verdict,
 ) -> Result<(), String> {
-    let (options, context, failures) = (round.options, round.context, &mut verdict.failures);
+    let options = round.options;
+    let context = round.context;
+    let failures = &mut verdict.failures;
     if nemeses.is_empty() {
         return Ok(());
     }

@@ -79,7 +79,8 @@ fn describe(register: &Register, earlier: &Zone<'_>, later: &Zone<'_>) -> Findin
         let follows = |entry: &&Entry| entry.step.value() == zone.value && before.first_end() < Some(entry.start);
         register.entries.iter().filter(follows).min_by_key(|entry| entry.end).expect("`before` must precede `zone`")
     };
-    let (forward, backward) = (first_after(earlier, later), first_after(later, earlier));
+    let forward = first_after(earlier, later);
+    let backward = first_after(later, earlier);
     let order = |before: &Zone<'_>, after: &Entry| match before.first_completed {
         Some(first) => format!("{} completed before {} began", name(first), name(after)),
         None => format!("the block held zeros before {} began", name(after)),

@@ -103,7 +103,8 @@ fn a_read_during_a_write_sees_either_and_then_never_the_older() {
 #[test]
 fn concurrent_writes_have_one_order_for_all_readers() {
     let mut script = Script::default();
-    let (one, two) = (script.begin_write(1), script.begin_write(2));
+    let one = script.begin_write(1);
+    let two = script.begin_write(2);
     script.acknowledge(one);
     script.acknowledge(two);
     script.read(1);
@@ -348,10 +349,13 @@ fn nearly_correct() -> impl Strategy<Value = Vec<Event>> {
             let mut steps: Vec<_> = steps.collect();
             steps.sort_unstable();
             let mut script = Script::default();
-            let (mut ops, mut seen) = (vec![OperationId(0); kinds.len()], vec![0; kinds.len()]);
-            let (mut current, mut begun) = (0, vec![0]);
+            let mut ops = vec![OperationId(0); kinds.len()];
+            let mut seen = vec![0; kinds.len()];
+            let mut current = 0;
+            let mut begun = vec![0];
             for (_, step, index) in steps {
-                let ((is_write, outcome_kind), value) = (kinds[index], index as u64 + 1);
+                let (is_write, outcome_kind) = kinds[index];
+                let value = index as u64 + 1;
                 match (step, is_write) {
                     (0, true) => {
                         ops[index] = script.begin_write(value);

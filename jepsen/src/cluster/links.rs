@@ -101,7 +101,8 @@ impl NetworkFault {
         let mut links = Vec::new();
         for &victim in victims {
             for &other in all.iter().filter(|other| **other != victim && self.peers.include(**other, victim, all)) {
-                let (out, into) = (link(victim, other), link(other, victim));
+                let out = link(victim, other);
+                let into = link(other, victim);
                 match self.direction {
                     Direction::Both => links.extend([out, into]),
                     Direction::Out => links.push(out),

@@ -46,8 +46,13 @@ impl Cluster {
     /// If the cluster has no leader, or the MDM cannot be configured or started.
     pub fn create_mdm(&mut self, mdm: Process) -> Result<u64, ClusterError> {
         let status = self.wait_while_running(super::UP_TIMEOUT, || self.status())?;
-        let (cluster, id, dir) = (&status["cluster_id"], self.last_mdm_id + 1, self.process_dir(mdm));
-        let (pid, data, seeds, api) = (dir.join("pid"), dir.join("data"), self.mdm_seeds(), self.mdm_address(mdm));
+        let cluster = &status["cluster_id"];
+        let id = self.last_mdm_id + 1;
+        let dir = self.process_dir(mdm);
+        let pid = dir.join("pid");
+        let data = dir.join("data");
+        let seeds = self.mdm_seeds();
+        let api = self.mdm_address(mdm);
         let raft = SocketAddr::new(api.ip(), api.port() + (default_ports::RAFT - default_ports::API));
         let text = format!(
             "cluster = {cluster}\nid = {id}\npid_file = {pid:?}\ndata_dir = {data:?}\n\

@@ -197,10 +197,12 @@ impl Cluster {
 
     fn pflex_up(&self) -> Result<(), ClusterError> {
         let ClusterSpec { mdm, sds, sdc, dir, otlp, .. } = &self.spec;
-        let (offset, timeout) = (self.ports.base(), UP_TIMEOUT.as_secs());
+        let offset = self.ports.base();
+        let timeout = UP_TIMEOUT.as_secs();
         let up =
             format!("up --timeout {timeout}s --port-offset {offset} --no-mgmt --mdm {mdm} --sds {sds} --sdc {sdc}");
-        let (dir, size) = (dir.display().to_string(), format!("{}GiB", self.spec.device_gib));
+        let dir = dir.display().to_string();
+        let size = format!("{}GiB", self.spec.device_gib);
         let mut flags = vec!["--dir", &dir, "--device-size", &size];
         flags.extend(otlp.iter().flat_map(|url| ["--otlp", url]));
         let scheme = self.spec.features.erasure.map(|scheme| scheme.to_string());

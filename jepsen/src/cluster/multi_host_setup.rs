@@ -141,12 +141,14 @@ fn members(all: &[Process]) -> Vec<String> {
 fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> String {
     let address = host(process, all).address();
     let path = |name: &str| dir.join(name).display().to_string();
-    let (pid, data) = (path("pid"), path("data"));
+    let pid = path("pid");
+    let data = path("data");
     let at = |names: &[(&str, u16)]| {
         names.iter().map(|(name, port)| format!("{name} = \"{address}:{port}\"\n")).collect::<String>()
     };
     let common = |ports: &[(&str, u16)]| {
-        let (name, mdms) = (process.to_string(), members(all));
+        let name = process.to_string();
+        let mdms = members(all);
         format!("name = {name:?}\nmdm = {mdms:?}\npid_file = {pid:?}\ndata_dir = {data:?}\n{}", at(ports))
     };
     match process.role {
@@ -154,7 +156,8 @@ fn config(process: Process, all: &[Process], cluster: &str, dir: &Path) -> Strin
             let mut text =
                 format!("cluster = {cluster:?}\nid = {}\npid_file = {pid:?}\ndata_dir = {data:?}\n", process.index + 1);
             for mdm in all.iter().filter(|process| process.role == Role::Mdm) {
-                let (id, address) = (mdm.index + 1, host(*mdm, all).address());
+                let id = mdm.index + 1;
+                let address = host(*mdm, all).address();
                 write!(
                     text,
                     "[[members]]\nid = {id}\napi = \"{address}:{}\"\nraft = \"{address}:{}\"\n\

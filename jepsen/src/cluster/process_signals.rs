@@ -102,7 +102,8 @@ mod tests {
     #[test]
     fn only_the_process_with_that_configuration_is_found_and_it_dies() {
         let dir = tempfile::tempdir().unwrap();
-        let (config, pid_file) = (dir.path().join("config.toml"), dir.path().join("pid"));
+        let config = dir.path().join("config.toml");
+        let pid_file = dir.path().join("pid");
         assert!(Running::find(&pid_file, &config).is_none(), "no pid file");
         let mut child = sleeper(&config);
         fs::write(&pid_file, format!("{}\n", child.id())).unwrap();

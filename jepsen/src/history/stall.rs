@@ -51,7 +51,8 @@ mod tests {
     use crate::history::{Action, Block, ProcessId};
 
     fn begin(op: u64, at_us: u64) -> Event {
-        let (op, process) = (OperationId(op), ProcessId(0));
+        let op = OperationId(op);
+        let process = ProcessId(0);
         Event { at_us, what: What::Invoke { op, process, block: Block(0), action: Action::Read } }
     }
     fn end(op: u64, at_us: u64) -> Event {

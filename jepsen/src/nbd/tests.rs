@@ -33,7 +33,8 @@ fn server() -> SocketAddr {
         reply(REP_ACK, &[]);
         let mut memory = vec![0_u8; SIZE];
         while let Ok(request) = read_array::<28>(&mut stream) {
-            let (at, length) = (u64_at(&request, 16) as usize, u32_at(&request, 24) as usize);
+            let at = u64_at(&request, 16) as usize;
+            let length = u32_at(&request, 24) as usize;
             if request[7] == COMMAND_WRITE as u8 {
                 stream.read_exact(&mut memory[at..at + length]).unwrap();
             }

@@ -109,7 +109,8 @@ impl Network {
         let gateway = nftables_rules::GATEWAY;
         let mut links = format!("link set lo up\naddr add {gateway}/32 dev lo\n");
         for (host, name) in self.hosts() {
-            let (address, namespace) = (host.address(), self.run.namespace(name));
+            let address = host.address();
+            let namespace = self.run.namespace(name);
             // Name the interface by the host's index, because interface names have a short length limit and host names
             // do not.
             let port = format!("host{}", host.0);

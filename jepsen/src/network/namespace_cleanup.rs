@@ -44,7 +44,9 @@ impl Run {
     /// Parses the run from a namespace's name. Returns `None` if the namespace is not from this harness.
     fn from_namespace(namespace: &str) -> Option<Self> {
         let mut parts = namespace.strip_prefix(PREFIX)?.strip_prefix('-')?.splitn(4, '-');
-        let (pid, since, count) = (parts.next()?, parts.next()?, parts.next()?);
+        let pid = parts.next()?;
+        let since = parts.next()?;
+        let count = parts.next()?;
         parts.next()?;
         Some(Self { pid: pid.parse().ok()?, since: since.parse().ok()?, count: count.parse().ok()? })
     }

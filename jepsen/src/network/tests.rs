@@ -71,7 +71,8 @@ fn two_hosts() -> Option<(Network, Peer, Peer)> {
         return None;
     }
     let network = Network::create(vec!["a".to_owned(), "b".to_owned()]).expect("namespaces are allowed");
-    let (a, b) = (Peer::start(&network, A), Peer::start(&network, B));
+    let a = Peer::start(&network, A);
+    let b = Peer::start(&network, B);
     Some((network, a, b))
 }
 

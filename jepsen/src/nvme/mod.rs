@@ -108,7 +108,8 @@ impl Controller {
         admin.run(Command::new(0x09, 0).dword(10, 0x0b).dword(11, 1 << 8 | 1 << 11), &[])?;
         let (io, _) = Queue::connect(address, host, subsystem_nqn, (id, 1))?;
         admin.request_event()?;
-        let ((requests, received), (event_sender, events)) = (mpsc::channel(), mpsc::sync_channel(1_024));
+        let (requests, received) = mpsc::channel();
+        let (event_sender, events) = mpsc::sync_channel(1_024);
         let admin = std::thread::spawn(move || {
             // After a failure, the requests fail because their senders are dropped.
             let _ = serve_admin(&mut admin, &received, &event_sender);

@@ -52,7 +52,8 @@ impl Command {
 
     /// An NVM command for a range of bytes, which must be aligned to blocks.
     pub fn for_range(opcode: u8, namespace: u32, offset: u64, length: usize) -> Self {
-        let (first, blocks) = (offset / BLOCK, (length as u64 / BLOCK) as u32);
+        let first = offset / BLOCK;
+        let blocks = (length as u64 / BLOCK) as u32;
         Self::new(opcode, namespace).dword(10, first as u32).dword(11, (first >> 32) as u32).dword(12, blocks - 1)
     }
 
@@ -115,7 +116,8 @@ pub struct Queue {
 impl Queue {
     /// Initialises a connection, without connecting its queue.
     pub fn open(address: SocketAddr, host: &Host) -> Result<Self, NvmeError> {
-        let (digests, timeout) = (host.digests, host.timeout.unwrap_or(TIMEOUT));
+        let digests = host.digests;
+        let timeout = host.timeout.unwrap_or(TIMEOUT);
         let stream = match host.source {
             Some(source) => connect_from(source, address)?,
             None => TcpStream::connect_timeout(&address, timeout)?,
@@ -223,7 +225,8 @@ impl Queue {
             match header[0] {
                 3 => return Err(NvmeError::Terminated(number(8, 2) as u16)),
                 5 => {
-                    let (command, status) = (number(20, 2) as u16, (number(22, 2) >> 1 & 0x7ff) as u16);
+                    let command = number(20, 2) as u16;
+                    let status = (number(22, 2) >> 1 & 0x7ff) as u16;
                     self.unsent.remove(&command);
                     let data = self.data.remove(&command).unwrap_or_default();
                     return Ok(Completion {
@@ -276,7 +279,8 @@ impl Queue {
     }
 
     fn send(&mut self, kind: u8, flags: u8, fields: &[u8], data: &[u8]) -> Result<(), NvmeError> {
-        let (header, has_data_digest) = (8 + fields.len(), self.digests && !data.is_empty());
+        let header = 8 + fields.len();
+        let has_data_digest = self.digests && !data.is_empty();
         let offset = header + 4 * usize::from(self.digests);
         let flags = flags | u8::from(self.digests) | u8::from(has_data_digest) << 1;
         let mut pdu = Vec::with_capacity(offset + data.len() + 4);
@@ -297,9 +301,12 @@ impl Queue {
     fn receive(&mut self) -> Result<([u8; MAX_HEADER], Vec<u8>), NvmeError> {
         let mut header = [0; MAX_HEADER];
         self.stream.read_exact(&mut header[..24])?;
-        let (flags, header_length, offset) = (header[1], usize::from(header[2]), usize::from(header[3]));
+        let flags = header[1];
+        let header_length = usize::from(header[2]);
+        let offset = usize::from(header[3]);
         let length = u32::from_le_bytes([header[4], header[5], header[6], header[7]]) as usize;
-        let (start, digest) = (if offset == 0 { length } else { offset }, 2 * usize::from(flags & 2));
+        let start = if offset == 0 { length } else { offset };
+        let digest = 2 * usize::from(flags & 2);
         if header_length < 24
             || header_length + 4 * usize::from(flags & 1) > start
             || start + digest > length

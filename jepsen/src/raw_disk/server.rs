@@ -22,7 +22,9 @@ pub(super) fn serve(drive: &Drive, mut socket: &UnixStream, bytes: u64) -> io::R
     loop {
         socket.read_exact(&mut request)?;
         let number = |at: usize, bytes| request[at..][..bytes].iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
-        let (command, offset, length) = (number(6, 2) as u16, number(16, 8), number(24, 4));
+        let command = number(6, 2) as u16;
+        let offset = number(16, 8);
+        let length = number(24, 4);
         let no_data = |()| Vec::new();
         let result = match command {
             COMMAND_READ => drive.read(offset, length),

@@ -104,7 +104,8 @@ pub fn sdc(sdc: &Sdc) -> pb::Sdc {
         identifiers: host.identifiers,
         networks: host.networks.clone(),
     });
-    let (name, project) = (sdc.name.clone(), sdc.project.clone());
+    let name = sdc.name.clone();
+    let project = sdc.project.clone();
     pb::Sdc { id: sdc.id.get(), name, addresses, approved: sdc.approved, nvme, namespaces, host, project }
 }
 

@@ -76,7 +76,8 @@ impl DiskSpace {
     /// # Errors
     /// When the directory cannot be read, or the reserve cannot be released.
     pub fn adjust_reserve(dir: &Path) -> io::Result<Self> {
-        let (space, path) = (Self::measure(dir)?, dir.join(RESERVE_FILE));
+        let space = Self::measure(dir)?;
+        let path = dir.join(RESERVE_FILE);
         if space.level() == SpaceLevel::Full && space.reserved_bytes > 0 {
             fs::remove_file(&path)?;
             tracing::error!(
@@ -146,7 +147,9 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn space(total_mib: u64, free_mib: u64, reserved_mib: u64) -> DiskSpace {
-        let (total_bytes, free_bytes, reserved_bytes) = (total_mib * MIB, free_mib * MIB, reserved_mib * MIB);
+        let total_bytes = total_mib * MIB;
+        let free_bytes = free_mib * MIB;
+        let reserved_bytes = reserved_mib * MIB;
         DiskSpace { total_bytes, free_bytes, reserved_bytes, ..DiskSpace::default() }
     }
 

@@ -68,7 +68,8 @@ pub fn unseal<M: Message + Default>(key: &[u8], record: &[u8]) -> Result<M, Reco
     if version != VERSION {
         return Err(RecordError::Version(version));
     }
-    let (stored, computed) = (u32::from_le_bytes([a, b, c, d]), checksum(key, body));
+    let stored = u32::from_le_bytes([a, b, c, d]);
+    let computed = checksum(key, body);
     if stored != computed {
         return Err(RecordError::Checksum { stored, computed });
     }

@@ -75,7 +75,9 @@ mod tests {
     fn a_swap_is_finished_after_a_crash_at_any_step() {
         for steps in 0..=2 * PARTS.len() {
             let scratch = tempfile::tempdir().unwrap();
-            let (dir, next, previous) = (scratch.path(), scratch.path().join(NEXT), scratch.path().join(PREVIOUS));
+            let dir = scratch.path();
+            let next = scratch.path().join(NEXT);
+            let previous = scratch.path().join(PREVIOUS);
             fill(dir, "old");
             fill(&next, "new");
             fs::create_dir(&previous).unwrap();

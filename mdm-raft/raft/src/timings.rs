@@ -111,7 +111,8 @@ impl StageTimings {
 
     /// Records that the Raft log entries up to `index` were applied in a batch that began at `from`.
     pub(super) fn applied(&self, index: u64, from: Instant) {
-        let (now, took) = (Instant::now(), &self.0.latencies);
+        let now = Instant::now();
+        let took = &self.0.latencies;
         self.0.committed.reached(index, from);
         self.0.applied.reached(index, now);
         took.apply.record(now.duration_since(from));
@@ -138,8 +139,10 @@ impl StageTimings {
         let emit = |parent: Context, name: &'static str, from: Instant, to: Option<Instant>, attributes| {
             // Sample the child with its proposal, so that a slow proposal has all its child spans, however short they
             // are.
-            let (context, took) = (parent.child().with_sampling(), to?.saturating_duration_since(from));
-            let (parent, kind) = (Some(parent), Kind::Internal);
+            let context = parent.child().with_sampling();
+            let took = to?.saturating_duration_since(from);
+            let parent = Some(parent);
+            let kind = Kind::Internal;
             let name = name.into();
             export_span(FinishedSpan { context, parent, name, kind, began: from, took, failure: None, attributes });
             Some(context)
@@ -167,7 +170,8 @@ mod tests {
 
     #[test]
     fn an_entry_was_covered_by_the_first_milestone_that_is_not_before_it() {
-        let (milestones, start) = (Milestones::default(), Instant::now());
+        let milestones = Milestones::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         milestones.reached(3, at(1));
         milestones.reached(7, at(2));
@@ -182,7 +186,8 @@ mod tests {
 
     #[test]
     fn an_evicted_milestone_yields_no_time() {
-        let (milestones, now) = (Milestones::default(), Instant::now());
+        let milestones = Milestones::default();
+        let now = Instant::now();
         (0..2 * MAX_RECORDS as u64).for_each(|index| milestones.reached(index, now));
         assert_eq!(milestones.covering(5), None);
         assert_eq!(milestones.covering(2 * MAX_RECORDS as u64 - 1), Some(now));

@@ -68,7 +68,8 @@ impl Signer {
     /// # Errors
     /// If the system random number generator fails.
     pub fn self_signed(cluster: ClusterId, generation: u32) -> Result<Self, Error> {
-        let (key, params) = (KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?, params(cluster, generation));
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        let params = params(cluster, generation);
         let certificate = params.self_signed(&key)?.pem();
         Ok(Self {
             issuer: Issuer::new(params, key),
@@ -209,7 +210,8 @@ fn params(cluster: ClusterId, generation: u32) -> CertificateParams {
     params.serial_number = Some(serial_number());
     // Trust in a CA ends when it is dropped. Dates would let a wrong clock at its creation, or a long outage, end the
     // cluster.
-    (params.not_before, params.not_after) = (OffsetDateTime::UNIX_EPOCH, date_time_ymd(9999, 12, 31));
+    params.not_before = OffsetDateTime::UNIX_EPOCH;
+    params.not_after = date_time_ymd(9999, 12, 31);
     params
 }
 
@@ -235,7 +237,8 @@ mod tests {
 
     #[test]
     fn a_reloaded_ca_signs_like_the_original_and_another_ca_does_not() {
-        let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
+        let cluster = ClusterId(Uuid::from_u128(7));
+        let now = OffsetDateTime::from_unix_timestamp(NOW).unwrap();
         let new = Signer::self_signed(cluster, 1).unwrap();
         let reloaded = Signer::load(cluster, 1, [new.certificate(), "", ""], &new.key()).unwrap();
         let other = Signer::self_signed(cluster, 1).unwrap();
@@ -255,7 +258,8 @@ mod tests {
 
     #[test]
     fn trust_in_a_ca_extends_to_its_successors_but_not_the_reverse() {
-        let (cluster, now) = (ClusterId(Uuid::from_u128(7)), OffsetDateTime::from_unix_timestamp(NOW).unwrap());
+        let cluster = ClusterId(Uuid::from_u128(7));
+        let now = OffsetDateTime::from_unix_timestamp(NOW).unwrap();
         let first = Signer::self_signed(cluster, 1).unwrap();
         let second = first.successor(cluster, 2).unwrap();
         let third = second.successor(cluster, 3).unwrap();
@@ -313,7 +317,8 @@ mod tests {
 
     #[test]
     fn ignoring_time_still_requires_a_trusted_signature() {
-        let ((signer, key), (other, _)) = (signer_and_key(), signer_and_key());
+        let (signer, key) = signer_and_key();
+        let (other, _) = signer_and_key();
         for signed_at in [0, NOW, 2 * NOW] {
             let chain = signed(&signer, &key, &[], signed_at);
             assert_eq!(verify_ignoring_time(&chain, signer.certificate()).unwrap().public_key, key.0);

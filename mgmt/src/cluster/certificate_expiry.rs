@@ -55,7 +55,8 @@ impl Certificates {
 
     pub(super) fn apply_scan(&mut self, results: Vec<(String, ProbeResult)>) {
         let before = std::mem::take(&mut self.known).into_iter().map(|one| (one.object.clone(), one));
-        let (mut before, mut unseen): (BTreeMap<_, _>, _) = (before.collect(), BTreeSet::new());
+        let mut before: BTreeMap<_, _> = before.collect();
+        let mut unseen = BTreeSet::new();
         for (object, seen) in results {
             match (seen, before.remove(&object)) {
                 (ProbeResult::Certificate { from_ms, until_ms }, _) => {
@@ -229,7 +230,8 @@ mod tests {
     #[tokio::test]
     async fn a_probe_reads_the_expiry_even_of_an_expired_certificate() {
         let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
-        (params.not_before, params.not_after) = (date_time_ymd(2001, 1, 1), date_time_ymd(2001, 1, 31));
+        params.not_before = date_time_ymd(2001, 1, 1);
+        params.not_after = date_time_ymd(2001, 1, 31);
         let key = KeyPair::generate().unwrap();
         let chain = vec![params.self_signed(&key).unwrap().der().clone()];
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -237,7 +239,9 @@ mod tests {
         let key = rustls::pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let tls = Arc::new(tls.with_no_client_auth().with_single_cert(chain, key).unwrap());
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (secured, plain, dead) = (listen().await, listen().await, listen().await);
+        let secured = listen().await;
+        let plain = listen().await;
+        let dead = listen().await;
         let port = |listener: &TcpListener| Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port());
         let ports = [("sds s1", &secured), ("sds s2", &plain), ("sds s3", &dead)];
         let ports = ports.map(|(object, listener)| (object.to_owned(), port(listener)));
@@ -264,8 +268,8 @@ mod tests {
 
     #[test]
     fn a_port_that_does_not_answer_keeps_its_certificate() {
-        let (mut certificates, presented_certificate) =
-            (Certificates::default(), ProbeResult::Certificate { from_ms: 1, until_ms: 2 });
+        let mut certificates = Certificates::default();
+        let presented_certificate = ProbeResult::Certificate { from_ms: 1, until_ms: 2 };
         let results = |one, other| vec![("sds s1".to_owned(), one), ("sds s2".to_owned(), other)];
         let unknown = |certificates: &Certificates| ["sds s1", "sds s2"].map(|object| certificates.is_unknown(object));
         assert_eq!(unknown(&certificates), [true, true], "nobody has looked");

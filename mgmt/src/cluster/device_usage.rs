@@ -39,7 +39,8 @@ impl DeviceUsageReader {
         // A device that is not open yet reports no capacity and must not appear empty.
         let open = stats.devices.iter().filter(|device| device.capacity_bytes > 0);
         open.map(|device| {
-            let (id, io) = (device.device_id, device.rates.unwrap_or_default());
+            let id = device.device_id;
+            let io = device.rates.unwrap_or_default();
             let load = Load {
                 rates: [
                     io.reads_per_second,
@@ -49,7 +50,8 @@ impl DeviceUsageReader {
                 ],
                 latency: self.latencies.advance(id, &device.latencies, ["client.read", "client.write"]),
             };
-            let (used_bytes, capacity_bytes) = (device.used_bytes, device.capacity_bytes);
+            let used_bytes = device.used_bytes;
+            let capacity_bytes = device.capacity_bytes;
             DeviceReport { id, server: stats.sds_id, load, used_bytes, capacity_bytes }
         })
         .collect()

@@ -116,7 +116,8 @@ impl IoReader {
         let loads: ClientLoads = answers.replies.iter().map(|(_, stats)| (stats.sdc_id, self.loads(stats))).collect();
         self.latencies.finish_poll();
         let recent = Load::sum(loads.values().flat_map(HashMap::values)).latency;
-        (io.p50_us, io.p99_us) = (recent.quantile_us(0.5), recent.quantile_us(0.99));
+        io.p50_us = recent.quantile_us(0.5);
+        io.p99_us = recent.quantile_us(0.99);
         (io, loads)
     }
 

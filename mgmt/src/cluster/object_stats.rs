@@ -39,7 +39,8 @@ pub(super) struct VolumeFacts {
 pub(super) fn of_clients(loads: &ClientLoads, volumes: &[VolumeFacts], pools: &[PoolRow]) -> Vec<(Object, Values)> {
     let client = |(id, volumes): (&u32, &HashMap<_, _>)| (Object::Client(*id), Load::sum(volumes.values()).values());
     let mut objects: Vec<_> = loads.iter().map(client).collect();
-    let (mut pool_loads, mut silent_pools) = (HashMap::<u32, Vec<Load>>::new(), HashSet::new());
+    let mut pool_loads = HashMap::<u32, Vec<Load>>::new();
+    let mut silent_pools = HashSet::new();
     for volume in volumes {
         let answers: Vec<_> = volume.clients.iter().filter_map(|client| loads.get(client)).collect();
         let load = Load::sum(answers.iter().filter_map(|volumes| volumes.get(&volume.id)));

@@ -59,7 +59,8 @@ impl Offsite {
             self.jobs = mdm_read!(caller, Backups.list_jobs(ListBackupJobsRequest::default()))?.jobs;
             self.jobs.retain(is_unfinished);
             if let Some(previous) = previous.filter(|it| it.newest_until > Some(Instant::now())) {
-                (self.newest, self.newest_until) = (Arc::clone(&previous.newest), previous.newest_until);
+                self.newest = Arc::clone(&previous.newest);
+                self.newest_until = previous.newest_until;
                 return Ok(());
             }
             self.newest = Arc::new(mdm_read!(caller, Backups.list_newest(ListRequest::default()))?.backups);

@@ -72,9 +72,11 @@ impl ClusterView {
             async { mdm_read!(caller, Admin.list_pools(all())) },
             async { mdm_read!(caller, Admin.list_sdcs(all())) },
         )?;
-        let (map, taken_at_ms) =
-            (self.poll.as_ref().map(|poll| poll.map.clone()).unwrap_or_default(), formatting::now_ms());
-        let (domains, pools, clients) = (domains.domains, pools.pools, clients.sdcs);
+        let map = self.poll.as_ref().map(|poll| poll.map.clone()).unwrap_or_default();
+        let taken_at_ms = formatting::now_ms();
+        let domains = domains.domains;
+        let pools = pools.pools;
+        let clients = clients.sdcs;
         let poll = ClusterPoll { status, domains, pools, clients, map, taken_at_ms, ..ClusterPoll::default() };
         Ok(Self { poll: Some(Arc::new(poll)), polled_at_ms: taken_at_ms, stats: self.stats.clone(), ..Self::default() })
     }
@@ -131,7 +133,8 @@ impl Monitor {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let sample_period = Duration::from_secs(TIERS[0].span_s);
-        let (mut audited, mut sampled) = (None::<(Instant, u64)>, None::<Instant>);
+        let mut audited = None::<(Instant, u64)>;
+        let mut sampled = None::<Instant>;
         let mut collector = Some(StatsCollector::default());
         let mut stats_task: JoinSet<(StatsCollector, ComponentStats)> = JoinSet::new();
         loop {
@@ -171,7 +174,8 @@ impl Monitor {
             if let Some(done) = stats_task.try_join_next() {
                 // If the task that collects IO and usage statistics failed, continue with a new collector.
                 let (idle, latest) = done.unwrap_or_default();
-                (collector, measured) = (Some(idle), latest);
+                collector = Some(idle);
+                measured = latest;
                 self.sample(&poll, &measured.io).await;
             }
             let poll = Arc::new(poll);
@@ -180,7 +184,9 @@ impl Monitor {
             {
                 sampled = Some(Instant::now());
                 let poll = Arc::clone(&poll);
-                let (map, caller, store) = (map.borrow().clone(), caller.clone(), self.store.clone());
+                let map = map.borrow().clone();
+                let caller = caller.clone();
+                let store = self.store.clone();
                 stats_task.spawn(async move {
                     let measured = collector.read(&poll, map.as_deref(), &caller).await;
                     let objects = measured.objects.iter().map(|(object, values)| (*object, *values)).collect();
@@ -214,7 +220,8 @@ impl Monitor {
         let contacts = self.view().poll.as_ref().map(|poll| (&poll.status).into()).unwrap_or_default();
         let ((), on_grace) = tokio::join!(self.report_silence(caller, why), grace::findings(contacts, caller.tls()));
         let Some(reason) = on_grace.first() else { return };
-        let (severity, text) = (Severity::parse(&reason.severity), format!("{}; {}", reason.cause, reason.remedy));
+        let severity = Severity::parse(&reason.severity);
+        let text = format!("{}; {}", reason.cause, reason.remedy);
         let finding = Finding { rule: Rule::Grace, object: "cluster".into(), severity, text };
         let mut tracker = self.tracker.lock().await;
         let change = tracker.raise_or_update(finding, formatting::now_ms());
@@ -333,7 +340,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_alert_survives_a_restart_until_the_first_scan() {
-        let (rule, severity) = (Rule::Certificate, Severity::Warning);
+        let rule = Rule::Certificate;
+        let severity = Severity::Warning;
         let finding = Finding { rule, object: "sds s1".into(), severity, text: String::new() };
         let alert = Alert { id: 1, finding, raised_at_ms: 1, acknowledged: None, resolved_at_ms: None };
         let (notification_sender, mut notification_queue) = mpsc::channel(8);

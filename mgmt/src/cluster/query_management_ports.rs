@@ -41,7 +41,8 @@ impl<const MAX: usize> ManagementPorts<MAX> {
         for (name, addresses) in components.by_ref().take(MAX) {
             let Ok(endpoint) = addresses.management.parse::<Endpoint>() else { continue };
             let channel = self.channels.entry(addresses.management.clone()).or_insert_with(|| endpoint.channel(tls));
-            let (name, answer) = (name.to_owned(), call(channel.clone()));
+            let name = name.to_owned();
+            let answer = call(channel.clone());
             queries.push(async move {
                 let answer = tokio::time::timeout(QUERY_TIMEOUT, answer).await;
                 Some((name, answer.ok()?.ok()?.into_inner()))

@@ -50,7 +50,8 @@ impl VolumeMove {
         let continued = before
             .filter(|before| before.status.round == status.round && before.status.copied_bytes <= status.copied_bytes);
         let baseline = continued.map_or((now_ms, status.copied_bytes), |before| before.baseline);
-        let (span_ms, copied) = (now_ms.saturating_sub(baseline.0), status.copied_bytes.saturating_sub(baseline.1));
+        let span_ms = now_ms.saturating_sub(baseline.0);
+        let copied = status.copied_bytes.saturating_sub(baseline.1);
         Some(Self {
             volume: row.volume?.name,
             is_flatten: row.pool == status.to_pool,

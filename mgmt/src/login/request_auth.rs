@@ -116,7 +116,8 @@ impl Viewer {
         let is_unresponsive = app.monitor.view().unresponsive.is_some();
         let who = api_client.identify(is_unresponsive).await.map_err(|error| explain(&error))?;
         let Some(who) = who else { return Ok(None) };
-        let (role, caller) = (who.role(), api_client.caller());
+        let role = who.role();
+        let caller = api_client.caller();
         let viewer =
             Self { name: who.name, role, caller, project: None, session: None, is_live: false, _token_guard: None };
         viewer.confined(&who.project, app).await.map(Some)

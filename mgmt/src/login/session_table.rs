@@ -134,7 +134,8 @@ impl Sessions {
     /// Logs in to the cluster, which checks the credentials, and returns the value of a new session cookie.
     pub(crate) async fn login(&self, mdm: &MdmClient, with: Credentials, from: IpAddr) -> Result<String, LoginError> {
         let _place = self.logins.try_acquire().map_err(|_| LoginError::Busy)?;
-        let (address, is_link) = (from.to_string(), matches!(with, Credentials::Code(_)));
+        let address = from.to_string();
+        let is_link = matches!(with, Credentials::Code(_));
         let request = match with {
             Credentials::Password { user, password } => LoginRequest { user, password, address, code: String::new() },
             Credentials::Code(code) => LoginRequest { code, address, ..LoginRequest::default() },
@@ -145,7 +146,8 @@ impl Sessions {
             Some(Code::Unauthenticated) if is_link => LoginError::LinkRefused,
             Some(_) => LoginError::Refused(explain(&error)),
         })?;
-        let (cookie, now_ms) = (random(), formatting::now_ms());
+        let cookie = random();
+        let now_ms = formatting::now_ms();
         let tokens =
             tokens(&reply, "").ok_or_else(|| LoginError::Refused(missing_token_error().message().to_owned()))?;
         let row = SessionRow {

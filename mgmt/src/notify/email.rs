@@ -218,7 +218,8 @@ pub(super) async fn send(
     outcomes.extend(sent);
 
     let refused = mail.to.iter().filter_map(|to| Some((to, outcomes.get(to)?.as_ref().err()?)));
-    let (mut reasons, mut is_retryable) = (BTreeMap::<&str, BTreeSet<String>>::new(), false);
+    let mut reasons = BTreeMap::<&str, BTreeSet<String>>::new();
+    let mut is_retryable = false;
     for (to, failure) in refused {
         reasons.entry(&failure.why).or_default().insert(to.to_string());
         is_retryable |= failure.is_retryable;
@@ -291,7 +292,9 @@ mod tests {
         stream: impl AsyncRead + AsyncWrite + Unpin,
         answer_to: impl Fn(&str) -> &'static str,
     ) -> (String, String) {
-        let (mut stream, mut recipient, mut message) = (BufStream::new(stream), String::new(), String::new());
+        let mut stream = BufStream::new(stream);
+        let mut recipient = String::new();
+        let mut message = String::new();
         let mut answer = "220 here".to_owned();
         loop {
             stream.write_all(format!("{answer}\r\n").as_bytes()).await.unwrap();
@@ -328,10 +331,12 @@ mod tests {
     ) -> (String, mpsc::Receiver<(String, String)>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let ((sender, mails), answer_to) = (mpsc::channel(128), Arc::new(answer_to));
+        let (sender, mails) = mpsc::channel(128);
+        let answer_to = Arc::new(answer_to);
         tokio::spawn(async move {
             loop {
-                let ((stream, _), sender) = (listener.accept().await.unwrap(), sender.clone());
+                let (stream, _) = listener.accept().await.unwrap();
+                let sender = sender.clone();
                 let answer_to = Arc::clone(&answer_to);
                 tokio::spawn(async move { sender.send(serve_smtp(stream, |to| answer_to(to)).await).await });
             }

@@ -254,12 +254,16 @@ impl Notifier {
     /// A console that is not the sender skips its attempts, so the retries end on time however often the sender changes.
     /// One that becomes the sender makes an additional attempt at once.
     async fn deliver(&self, channel: NotificationChannel, notification: &Notification, mut ticket: Option<&Ticket>) {
-        let (mut outcomes, is_shared, name) = (Outcomes::default(), ticket.is_some(), channel.setting_key());
-        let (mut attempts, mut due) = (0_usize, None);
+        let mut outcomes = Outcomes::default();
+        let is_shared = ticket.is_some();
+        let name = channel.setting_key();
+        let mut attempts = 0_usize;
+        let mut due = None;
         while attempts <= RETRY_DELAYS_S.len() {
             let pause = Duration::from_secs(attempts.checked_sub(1).map_or(0, |retry| RETRY_DELAYS_S[retry]));
             if !self.becomes_sender(name, *due.get_or_insert_with(|| Instant::now() + pause)).await {
-                (attempts, due) = (attempts + 1, None);
+                attempts += 1;
+                due = None;
             }
             // Stop retrying once the alert is resolved: otherwise its "raised" notification could arrive after
             // "resolved".

@@ -86,9 +86,11 @@ impl Sharing {
     /// Exchanges after each poll, and sends what is due.
     pub(crate) async fn run(self) {
         let Some(caller) = &self.caller else { return };
-        let ((hook, for_hook), (mail, for_mail)) = (mpsc::channel(MAX_QUEUED), mpsc::channel(MAX_QUEUED));
+        let (hook, for_hook) = mpsc::channel(MAX_QUEUED);
+        let (mail, for_mail) = mpsc::channel(MAX_QUEUED);
         let exchanging = async {
-            let (mut views, mut answered_at) = (self.monitor.subscribe(), Instant::now());
+            let mut views = self.monitor.subscribe();
+            let mut answered_at = Instant::now();
             while views.changed().await.is_ok() {
                 let answer = self.exchange(caller, &mut *self.lacking.lock().await).await;
                 match answer {
@@ -127,9 +129,11 @@ impl Sharing {
         if let Err(error) = self.keep(&put).await {
             tracing::error!("cannot store which alerts were sent: {error}");
         }
-        let (mut changes, mut own) = (AlertChanges { put, removed, ..AlertChanges::default() }, Vec::new());
+        let mut changes = AlertChanges { put, removed, ..AlertChanges::default() };
+        let mut own = Vec::new();
         for channel in NotificationChannel::ALL {
-            let (settings, sharing) = (self.settings(channel).await?, self.setting(sharing_key(channel)).await?);
+            let settings = self.settings(channel).await?;
+            let sharing = self.setting(sharing_key(channel)).await?;
             if sharing == CHANGED {
                 changes.set.push(settings.clone());
             } else if lacking.contains(&channel) && sharing != PRIVATE && !settings.settings.is_empty() {
@@ -144,8 +148,8 @@ impl Sharing {
             stale,
         };
         let view = self.monitor.view();
-        let (to_leader, to_any) =
-            (request(view.unresponsive.is_some(), Some(changes), false), request(false, None, true));
+        let to_leader = request(view.unresponsive.is_some(), Some(changes), false);
+        let to_any = request(false, None, true);
         let mut reply = mdm_read!(caller, Alerts.exchange(to_leader));
         // Without a leader, an MDM that still runs chooses who reports that.
         if reply.as_ref().is_err_and(|error| error.reason().is_none()) && view.unresponsive.is_some() {
@@ -179,7 +183,8 @@ impl Sharing {
         (own, sharing): (&AlertChannel, &str),
         theirs: &AlertChannel,
     ) -> Result<(), StoreError> {
-        let (store, name) = (&self.notifier.store, channel.setting_key());
+        let store = &self.notifier.store;
+        let name = channel.setting_key();
         if sharing.is_empty() && !own.settings.is_empty() && theirs != own {
             return store.put_setting(sharing_key(channel), PRIVATE.to_owned()).await;
         }

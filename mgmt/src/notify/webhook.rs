@@ -110,7 +110,8 @@ mod tests {
         let (sender, changes) = mpsc::channel(8);
         sender.send(AlertChange::Raised(sample_notification("sds s1").alert.unwrap())).await.unwrap();
         tokio::spawn(notifier.clone().run(changes));
-        let (first, second) = (bodies.recv().await.unwrap(), bodies.recv().await.unwrap());
+        let first = bodies.recv().await.unwrap();
+        let second = bodies.recv().await.unwrap();
         assert_eq!(first, second);
         let body: Value = serde_json::from_str(&second).unwrap();
         assert_eq!((&body["event"], &body["alert"]["object"]), (&json!("raised"), &json!("sds s1")));

@@ -99,7 +99,8 @@ impl Error {
 
 impl From<MdmError> for Error {
     fn from(error: MdmError) -> Self {
-        let (message, reason) = (explain(&error), error.reason());
+        let message = explain(&error);
+        let reason = error.reason();
         let status = match reason {
             Some(Reason::NotFound) if error.refusal_cause() == ErrorCause::NoSuchVolume => {
                 return Self::not_found(Kind::Volume);

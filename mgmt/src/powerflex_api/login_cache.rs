@@ -211,7 +211,8 @@ mod tests {
     #[test]
     fn the_password_cache_cannot_be_used_for_guessing() {
         let logins = Logins::new();
-        let (here, there) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
+        let here = IpAddr::from([192, 0, 2, 1]);
+        let there = IpAddr::from([192, 0, 2, 2]);
         let [right, wrong] = ["right", "wrong"].map(|password| hmac::sign(&logins.key, password.as_bytes()));
         let accepted = CachedLogin { digest: right, session: [1; 32], addresses: [here].into() };
         locked(&logins.accepted).insert("alice".into(), accepted);

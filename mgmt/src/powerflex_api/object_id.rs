@@ -77,7 +77,8 @@ impl Kind {
             Error::malformed(format!("The id {} must be a hexadecimal number", quoted(text)))
                 .with_code(Code::IllegalSyntax)
         })?;
-        let (tag, number) = (raw >> NUMBER_BITS, raw & ((1 << NUMBER_BITS) - 1));
+        let tag = raw >> NUMBER_BITS;
+        let number = raw & ((1 << NUMBER_BITS) - 1);
         if self == Self::System {
             return Ok(self.id(raw));
         }

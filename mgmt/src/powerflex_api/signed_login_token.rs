@@ -42,7 +42,8 @@ impl Token {
         let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (session, rest) = bytes.strip_prefix(&[VERSION])?.split_first_chunk()?;
         let (expires_ms, rest) = rest.split_first_chunk()?;
-        let (expires_ms, nonce) = (u64::from_be_bytes(*expires_ms), u64::from_be_bytes(*rest.first_chunk()?));
+        let expires_ms = u64::from_be_bytes(*expires_ms);
+        let nonce = u64::from_be_bytes(*rest.first_chunk()?);
         Some(Self { session: *session, serial: Serial { expires_ms, nonce } })
     }
 }

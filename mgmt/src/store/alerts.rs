@@ -38,8 +38,8 @@ impl Store {
 
     /// Returns the newest alert with the rule and the object of `finding`.
     pub(crate) async fn latest_alert(&self, finding: &Finding) -> Result<Option<Alert>, StoreError> {
-        let (wanted, values) =
-            ("rule = ? AND object = ? ORDER BY id DESC LIMIT 1", (finding.rule.word(), finding.object.clone()));
+        let wanted = "rule = ? AND object = ? ORDER BY id DESC LIMIT 1";
+        let values = (finding.rule.word(), finding.object.clone());
         self.run(move |connection| Ok(select(connection, wanted, values)?.pop())).await
     }
 
@@ -138,7 +138,8 @@ mod tests {
     async fn the_history_includes_old_open_alerts() {
         let store = Store::in_memory();
         let alert = |id, resolved_at_ms| {
-            let (rule, severity) = (Rule::Degraded, Severity::Warning);
+            let rule = Rule::Degraded;
+            let severity = Severity::Warning;
             let finding = Finding { rule, object: "pool a".into(), severity, text: String::new() };
             Alert { id, finding, raised_at_ms: id, acknowledged: None, resolved_at_ms }
         };

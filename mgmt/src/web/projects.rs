@@ -42,7 +42,8 @@ pub(crate) fn offers(action: &Action) -> bool {
 
 /// Returns the response that refuses a request of a project's user; `None` if its route is open.
 pub(crate) fn refusal(request: &Parts, project: &str) -> Option<Response> {
-    let (route, path) = (request.extensions.get::<Route>().map_or("", |route| &route.0), request.uri.path());
+    let route = request.extensions.get::<Route>().map_or("", |route| &route.0);
+    let path = request.uri.path();
     if is_open(route, path) {
         return None;
     }

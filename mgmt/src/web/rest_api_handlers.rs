@@ -176,7 +176,8 @@ pub(super) async fn samples(
         return error_response(StatusCode::BAD_REQUEST, &format!("`metric` must be one of {names}"));
     };
     let range_s = params.range_s.unwrap_or(3_600);
-    let (tier, now_s) = (tier_for(range_s), formatting::now_ms() / 1_000);
+    let tier = tier_for(range_s);
+    let now_s = formatting::now_ms() / 1_000;
     match app.store.points(tier, metric, now_s.saturating_sub(range_s)).await {
         Ok(points) => Json(responses::Samples::new(tier.span_s, &points).0).into_response(),
         Err(error) => error_response(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()),

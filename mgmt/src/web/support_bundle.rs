@@ -164,7 +164,8 @@ async fn list(list: List, app: &App, viewer: &Viewer) -> Part {
 }
 
 async fn history(app: &App) -> Part {
-    let (mut all, since_s) = (Map::new(), (formatting::now_ms() / 1_000).saturating_sub(HISTORY_S));
+    let mut all = Map::new();
+    let since_s = (formatting::now_ms() / 1_000).saturating_sub(HISTORY_S);
     for metric in Metric::ALL {
         let points = app.store.points(tier_for(HISTORY_S), metric, since_s).await.map_err(|error| error.to_string())?;
         let points = points

@@ -208,7 +208,8 @@ pub async fn console_behind(tls_proxy: Option<&str>, users: Option<FakeUsers>) -
     let server = tonic::transport::Server::builder().add_routes(routes);
     tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
 
-    let (dir, shutdown) = (tempfile::tempdir().unwrap(), Shutdown::new());
+    let dir = tempfile::tempdir().unwrap();
+    let shutdown = Shutdown::new();
     // Bound but not listening: the console can bind the port, and the kernel assigns it to no other socket.
     let reserved = tokio::net::TcpSocket::new_v4().unwrap();
     reserved.set_reuseaddr(true).unwrap();

@@ -80,7 +80,8 @@ impl Wire for BlockSums {
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
-        let (count, limit) = (reader.get::<u32>()? as usize, BLOCKS_PER_CHUNK as usize);
+        let count = reader.get::<u32>()? as usize;
+        let limit = BLOCKS_PER_CHUNK as usize;
         if count > limit {
             return Err(CodecError::TooLong { count, limit });
         }

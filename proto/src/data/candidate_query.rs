@@ -81,7 +81,8 @@ mod tests {
         fn a_reply_round_trips_and_no_prefix_decodes(
             pg_count: u32, end: u64, pgs in vec(any::<u32>(), 0..9), chunks in vec(any::<u64>(), 0..9),
         ) {
-            let (pgs, chunks) = (pgs.into_iter().map(PgIndex).collect(), chunks.into_iter().map(ChunkIndex).collect());
+            let pgs = pgs.into_iter().map(PgIndex).collect();
+            let chunks = chunks.into_iter().map(ChunkIndex).collect();
             let reply = CandidatesReply { pg_count, pgs, end: ChunkIndex(end), chunks };
             let bytes = reply.to_bytes();
             prop_assert_eq!(CandidatesReply::from_bytes(&bytes), Ok(reply));

@@ -147,8 +147,8 @@ impl World {
                     assert_eq!(sees, inside < view.blocks(*layer, ChunkIndex(chunk)));
                     blocks.get(&inside).filter(|_| sees)
                 });
-                let (found, wanted) =
-                    (found.copied().unwrap_or(0), volume.blocks.get(&block).copied().unwrap_or_default());
+                let found = found.copied().unwrap_or(0);
+                let wanted = volume.blocks.get(&block).copied().unwrap_or_default();
                 if found != wanted {
                     return Err(format!("block {block} of head {} is {found}, not {wanted}: {tree:?}", volume.head));
                 }

@@ -328,7 +328,8 @@ impl Attachment {
         if self.is_saved || self.group.is_some() {
             warn!("attachment failed: {}", failure.message(&self.name()));
         }
-        (self.record.failure, self.mapped) = (Some(failure), None);
+        self.record.failure = Some(failure);
+        self.mapped = None;
         self.stop_io();
         self.record_changed();
     }

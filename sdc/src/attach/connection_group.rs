@@ -228,7 +228,8 @@ mod tests {
         let group = ConnectionGroup::new(1, &CancellationToken::new());
         let (first, first_reader, mut timed_out) = connect(&group);
         let (second, second_reader, mut sibling) = connect(&group);
-        let (mut first, mut second) = (first.stream(first_reader), second.stream(second_reader));
+        let mut first = first.stream(first_reader);
+        let mut second = second.stream(second_reader);
         sibling.write_all(&[1]).unwrap();
         assert_eq!(second.read_u8().await.unwrap(), 1);
 
@@ -242,7 +243,8 @@ mod tests {
     #[tokio::test]
     async fn a_hang_up_is_noticed_without_reading_and_the_group_closes_with_its_last_member() {
         let group = ConnectionGroup::new(1, &CancellationToken::new());
-        let ((first, reader, mut device), (second, _reader, _device)) = (connect(&group), connect(&group));
+        let (first, reader, mut device) = connect(&group);
+        let (second, _reader, _device) = connect(&group);
         device.write_all(&[1]).unwrap();
         reader.readable().await.unwrap();
         assert!(first.ended().now_or_never().is_none(), "unread bytes are no hang-up");

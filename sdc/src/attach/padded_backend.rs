@@ -58,7 +58,8 @@ impl<B> PaddedBackend<B> {
 
     /// Returns the part of a range of the disk that is in the volume, as a range of the volume.
     fn clip(&self, range: ByteRange) -> Option<ByteRange> {
-        let (start, end) = (range.offset.0.max(self.volume.offset.0), range.end().0.min(self.volume.end().0));
+        let start = range.offset.0.max(self.volume.offset.0);
+        let end = range.end().0.min(self.volume.end().0);
         (start < end).then(|| ByteRange::new(start - self.volume.offset.0, end - start))
     }
 
@@ -78,7 +79,8 @@ impl<B: BlockBackend> BlockBackend for PaddedBackend<B> {
     }
 
     async fn read(&self, range: ByteRange) -> Result<Payload, IoError> {
-        let (start, end) = (range.offset.0, range.end().0);
+        let start = range.offset.0;
+        let end = range.end().0;
         let Some(inside) = self.clip(range) else { return Ok(Payload::of([self.padding(start, end)])) };
         let data = self.inner.read(inside).await?;
         if inside.length == range.length {

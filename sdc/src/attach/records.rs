@@ -107,8 +107,10 @@ impl Records {
                 removed => removed,
             };
         };
-        let (boot, reference) = (self.boot.clone(), reference.encode_to_vec());
-        let (mapped_epoch, writable_epoch) = (mapping.mapped.0, mapping.writable.0);
+        let boot = self.boot.clone();
+        let reference = reference.encode_to_vec();
+        let mapped_epoch = mapping.mapped.0;
+        let writable_epoch = mapping.writable.0;
         let file = RecordFile {
             version: VERSION,
             boot,

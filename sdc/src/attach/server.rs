@@ -88,7 +88,8 @@ impl AttachServer {
 
     /// Serves until `shutdown`, then waits up to the drain timeout for running requests.
     pub(crate) async fn serve(self, listener: UnixListener, shutdown: CancellationToken) {
-        let (server, unanswered) = (Arc::new(self), Arc::new(Semaphore::new(MAX_UNANSWERED)));
+        let server = Arc::new(self);
+        let unanswered = Arc::new(Semaphore::new(MAX_UNANSWERED));
         let mut connections = JoinSet::new();
         loop {
             let accept = async {
@@ -144,7 +145,8 @@ impl AttachServer {
             Ok(answer) => (answer, None),
             Err(refusal) => (Answer::default(), Some(refusal)),
         };
-        let (client, cluster_id) = (self.client.clone(), self.cluster.clone());
+        let client = self.client.clone();
+        let cluster_id = self.cluster.clone();
         let reply = AttachSocketReply { client, cluster_id, volume, refusal, blank_bytes };
         timeout(MESSAGE_TIMEOUT, write_all(socket, &encode(&reply))).await??;
         Ok(opened)
@@ -187,7 +189,8 @@ impl AttachServer {
 
     /// Returns the length of the hole that starts at the offset.
     async fn blank_bytes(&self, FindData { volume_id, offset }: FindData) -> Result<u64, AttachRefusal> {
-        let (volumes, volume) = (self.attachments.volumes(), format!("id:{volume_id}"));
+        let volumes = self.attachments.volumes();
+        let volume = format!("id:{volume_id}");
         let unmapped = || not_mapped(&volume, volumes.is_authoritative());
         let mapped = volumes.lookup(&volume).ok_or_else(unmapped)?;
         let length = mapped.info.size.0.checked_sub(offset).filter(|length| *length > 0);
@@ -203,7 +206,9 @@ impl AttachServer {
         let reference = open.of.unwrap_or_default();
         let volume = volume_of(&reference)?;
         if reference.cluster_id != self.cluster {
-            let (client, ours, theirs) = (&self.client, &self.cluster, &reference.cluster_id);
+            let client = &self.client;
+            let ours = &self.cluster;
+            let theirs = &reference.cluster_id;
             let message =
                 format!("the device belongs to cluster {theirs}, but client {client} now belongs to {ours}; detach it");
             return Err(refusal(Kind::Permanent, message));

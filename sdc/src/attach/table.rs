@@ -233,7 +233,8 @@ impl Attachments {
 
     /// Follows one attachment until it is `removed` or the process stops.
     async fn supervise(self: Arc<Self>, volume: VolumeId, removed: CancellationToken) {
-        let (mut maps, mut has_failed) = (self.volumes.subscribe(), false);
+        let mut maps = self.volumes.subscribe();
+        let mut has_failed = false;
         loop {
             // Read first, so that a last pass records a failure that came just before the stop.
             let is_last = self.stopped.is_cancelled();

@@ -178,7 +178,8 @@ mod tests {
 
     #[test]
     fn a_server_with_stalled_io_is_probed_and_unreachable_until_it_answers() {
-        let (mut probe_results, start) = (ProbeResults::default(), Instant::now());
+        let mut probe_results = ProbeResults::default();
+        let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
         let both = map(&[true, true]);
         let stalls = [stall(1, at(0), &[7]), stall(2, at(0), &[7])];
@@ -209,7 +210,8 @@ mod tests {
 
     #[test]
     fn a_server_that_is_down_is_not_reported_as_unreachable() {
-        let (mut probe_results, start) = (ProbeResults::default(), Instant::now());
+        let mut probe_results = ProbeResults::default();
+        let start = Instant::now();
         let stalls = [stall(1, start, &[7])];
         let later = start + PROBE_AFTER;
         assert!(probe_results.suspects(&stalls, &map(&[false]), later).is_empty());

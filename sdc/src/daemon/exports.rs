@@ -193,7 +193,8 @@ impl MappedVolumes {
             // A higher volume epoch revokes the IO token (safety rule S20), and an old token does not cover a new size
             // or access mode. Request a new token before any IO is refused.
             let covers = |known: &MappedVolume| {
-                let (before, now) = (&known.info, &new.info);
+                let before = &known.info;
+                let now = &new.info;
                 known.epoch == new.epoch && (before.size, before.read_only) == (now.size, now.read_only)
             };
             if known.is_some_and(|known| !covers(known)) {
@@ -249,10 +250,13 @@ impl MappedVolumes {
             minimum_block: if volume.wrapped_key.is_empty() { MINIMUM_BLOCK_SIZE } else { SECTOR },
         };
         let spec = volume_spec(volume, pool);
-        let (epoch, limits, ended) = (volume.epoch, mapping.limits, CancellationToken::new());
+        let epoch = volume.epoch;
+        let limits = mapping.limits;
+        let ended = CancellationToken::new();
         let usage = self.engine.enter(Usage::new);
         let wrapped_key = Arc::from(volume.wrapped_key.as_slice());
-        let (identity, outdated) = (mapping.identity, ended.child_token());
+        let identity = mapping.identity;
+        let outdated = ended.child_token();
         Some(MappedVolume { spec, info, identity, epoch, limits, usage, outdated, ended, wrapped_key })
     }
 
@@ -460,7 +464,8 @@ impl Exports for MappedVolumes {
     /// Resolves the base snapshot of a changed-block query within the export's snapshot tree: by `id:N`, by its short
     /// name within the same volume, or by its full name.
     fn base_snapshot(&self, export: &ExportInfo, snapshot: &str) -> Option<VolumeId> {
-        let (map, tree) = (self.map(), self.find(&export.name)?.spec.layout.vtree);
+        let map = self.map();
+        let tree = self.find(&export.name)?.spec.layout.vtree;
         let volume = export.name.rsplit_once('@').map_or(export.name.as_str(), |(volume, _)| volume);
         let base = match id_in_place_of_name::id_of(snapshot) {
             Some(id) => map.volumes.get(&VolumeId(id))?.as_ref(),
@@ -482,7 +487,8 @@ mod tests {
     use crate::engine::{Identity, IoTimeouts, Routes, UnflushedMarks};
 
     fn no_volumes() -> (MappedVolumes, tempfile::TempDir) {
-        let (dir, process) = (tempfile::tempdir().unwrap(), ProcessId::from_bytes([1; 16]));
+        let dir = tempfile::tempdir().unwrap();
+        let process = ProcessId::from_bytes([1; 16]);
         let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot: 1 };
         let routes = Arc::new(Routes::new(&TlsContext::plaintext()));
         let engine = Engine::new(identity, IoTimeouts::default(), routes, UnflushedMarks::in_dir(dir.path().into()));
@@ -512,8 +518,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_an_authoritative_map_refuses_a_name_early_or_calls_it_unknown() {
         let (volumes, _dir) = no_volumes();
-        let (unconfirmed, unknown) =
-            (OpenError::Unconfirmed { name: "db".into() }, OpenError::Unknown { name: "db".into() });
+        let unconfirmed = OpenError::Unconfirmed { name: "db".into() };
+        let unknown = OpenError::Unknown { name: "db".into() };
         // The cached map, a lagging follower's, and the one with the registration.
         let cases = [(0, CATCH_UP_GRACE, &unconfirmed), (1, CATCH_UP_GRACE, &unconfirmed), (2, NAME_GRACE, &unknown)];
         for (revision, grace, error) in cases {

@@ -81,7 +81,8 @@ pub(super) async fn serve(
     shutdown: Shutdown,
 ) {
     let pages = Pages::new({
-        let (resumed, unreachable) = (Arc::clone(&management.resumed), management.unreachable.clone());
+        let resumed = Arc::clone(&management.resumed);
+        let unreachable = management.unreachable.clone();
         let is_leaderless = Arc::clone(&management.is_leaderless);
         move || {
             health_checks(resumed.load(Ordering::Relaxed), is_leaderless.load(Ordering::Relaxed), &unreachable.borrow())
@@ -142,7 +143,9 @@ pub(super) struct Management {
 impl Management {
     /// Publishes the SDC's IO counters as metrics, for as long as the returned observer is kept.
     pub(super) fn publish(&self) -> Observer {
-        let (volumes, nbd, unreachable) = (Arc::clone(&self.volumes), self.nbd.clone(), self.unreachable.clone());
+        let volumes = Arc::clone(&self.volumes);
+        let nbd = self.nbd.clone();
+        let unreachable = self.unreachable.clone();
         observe(move |readings| {
             // A gateway can have a volume for several hosts, but has one series for it.
             let all = volumes.application_volumes();
@@ -163,7 +166,8 @@ impl Management {
 
     /// Reports only exported volumes: the IO engine knows a new volume earlier, before its encryption key is checked.
     fn volumes_of(&self, client: &MappedVolumes) -> Vec<VolumeStats> {
-        let (usage, mut locked) = (client.usage(), client.locked());
+        let usage = client.usage();
+        let mut locked = client.locked();
         let exported = |volume: &Arc<Volume>| {
             let stats = self.volume_stats(client.client_id(), volume, usage.get(&volume.id())?);
             Some(VolumeStats { key_error: locked.remove(&volume.id()).unwrap_or_default(), ..stats })
@@ -172,7 +176,8 @@ impl Management {
     }
 
     fn volume_stats(&self, client: SdcId, volume: &Volume, (usage, read_only): &(Arc<Usage>, bool)) -> VolumeStats {
-        let (spec, statistics) = (volume.spec(), volume.statistics());
+        let spec = volume.spec();
+        let statistics = volume.statistics();
         let counters @ [reads, writes, read_bytes, written_bytes] = statistics.counters();
         let [reads_per_second, writes_per_second, read_bytes_per_second, written_bytes_per_second] =
             self.rates.per_second((client, spec.id), counters, tokio::time::Instant::now());
@@ -193,7 +198,8 @@ impl Management {
             written_bytes_per_second,
             ..Default::default()
         };
-        let (throttle, limits) = (&usage.throttle, usage.throttle.limits());
+        let throttle = &usage.throttle;
+        let limits = usage.throttle.limits();
         let is_limited = limits.iops > 0 || limits.bandwidth > 0;
         let blocked = self.attachments.long_disconnection(spec.id).or_else(|| statistics.long_wait());
         // The wait of a limited mapping includes its throttling.

@@ -71,7 +71,9 @@ mod tests {
 
     #[test]
     fn rates_cover_the_last_ten_samples() {
-        let (rates, start, volume) = (Rates::default(), Instant::now(), (SdcId(1), VolumeId(1)));
+        let rates = Rates::default();
+        let start = Instant::now();
+        let volume = (SdcId(1), VolumeId(1));
         assert_eq!(rates.per_second(volume, [5; 4], start), [0.0; 4]);
         for second in 0..30_u64 {
             // The counter rises by 100 a second, and by 200 from the 20th second on.

@@ -386,7 +386,8 @@ impl TaskInputs {
         let owner = offline_cache::Owner::new(&state, cluster, sdc, process);
         let cache_writer = offline_cache::CacheWriter::new(config.data_dir.clone(), owner, cache.as_ref());
         let ended = tokio::spawn({
-            let (takeover, shutdown) = (takeover.clone(), shutdown.clone());
+            let takeover = takeover.clone();
+            let shutdown = shutdown.clone();
             async move {
                 tokio::select! {
                     () = shutdown.cancelled() => {}
@@ -407,7 +408,8 @@ impl TaskInputs {
             async move { keeper.run(source, idle).await }
         });
         let (unreachable_sender, unreachable) = watch::channel(detect_unreachable_sds::UnreachableServers::default());
-        let (is_leaderless, links) = (Arc::default(), pflex_common::links::Prober::new(client.tls().networks()));
+        let is_leaderless = Arc::default();
+        let links = pflex_common::links::Prober::new(client.tls().networks());
         let reporting = mdm_requests::HealthReportTask {
             is_leaderless: Arc::clone(&is_leaderless),
             client: client.clone(),

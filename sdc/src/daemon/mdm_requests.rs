@@ -273,7 +273,8 @@ impl LeaderTokens {
 
     async fn request_tokens(&self, volume_ids: Vec<u64>, plans: Vec<IoPlan>) -> anyhow::Result<IssueTokensReply> {
         let call = |connection, id| {
-            let (volume_ids, plans) = (volume_ids.clone(), plans.clone());
+            let volume_ids = volume_ids.clone();
+            let plans = plans.clone();
             let request = IssueTokensRequest {
                 request: Some(id),
                 sdc_id: self.identity.sdc.0,
@@ -374,7 +375,8 @@ impl HealthReportTask {
 
     async fn report(mut self, shutdown: Shutdown) {
         let networks = self.client.tls().networks().clone();
-        let (mut trouble, mut paths) = (self.links.trouble(), networks.changes());
+        let mut trouble = self.links.trouble();
+        let mut paths = networks.changes();
         // The delay until the next health report. MDM leaders of older releases do not specify one.
         let mut next = Duration::ZERO;
         // Promise only an interval that the leader requested: a client that misses its promise is considered stale.
@@ -494,7 +496,10 @@ fn failed_io(attachments: &Attachments) -> Vec<pb::WaitingIo> {
 }
 
 fn metrics(HealthReportTask { volumes, attachments, nbd, .. }: &HealthReportTask) -> Vec<Metric> {
-    let (mut reads, mut writes, mut retries, mut errors) = (0, 0, 0, 0);
+    let mut reads = 0;
+    let mut writes = 0;
+    let mut retries = 0;
+    let mut errors = 0;
     for volume in volumes.application_volumes() {
         let statistics = volume.statistics();
         reads += statistics.reads.load(Ordering::Relaxed);

@@ -55,9 +55,11 @@ mod tests {
 
     #[test]
     fn the_oldest_unfinished_operation_counts_and_slots_are_reused() {
-        let (set, start) = (InFlight::default(), Instant::now());
+        let set = InFlight::default();
+        let start = Instant::now();
         let at = |s| start + Duration::from_secs(s);
-        let (first, second) = (set.enter(at(0)), set.enter(at(4)));
+        let first = set.enter(at(0));
+        let second = set.enter(at(4));
         assert_eq!(set.oldest(at(10)).as_secs(), 10);
         drop(first);
         let third = set.enter(at(9));

@@ -75,7 +75,9 @@ mod tests {
 
     #[test]
     fn a_stall_lasts_while_it_is_reported_and_a_later_one_starts_afresh() {
-        let (stalls, start, device) = (IoStalls::default(), Instant::now(), DeviceId(1));
+        let stalls = IoStalls::default();
+        let start = Instant::now();
+        let device = DeviceId(1);
         let at = |s| start + Duration::from_secs(s);
         assert_eq!(stalls.current(at(0)), []);
         stalls.record(device, at(0), at(1), [VolumeId(7)]);

@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn marks_survive_a_restart_but_not_a_reboot() {
         let dir = tempfile::tempdir().unwrap();
-        let (marks, volume) = (UnflushedMarks::in_dir(dir.path().to_owned()), VolumeId(7));
+        let marks = UnflushedMarks::in_dir(dir.path().to_owned());
+        let volume = VolumeId(7);
         assert_eq!(marks.load(volume), Ok(VolatilityIds::new()));
         marks.save(volume, &volatility_ids(&[(1, 4), (2, 9)])).unwrap();
         assert_eq!(UnflushedMarks::in_dir(dir.path().to_owned()).load(volume), Ok(volatility_ids(&[(1, 4), (2, 9)])));

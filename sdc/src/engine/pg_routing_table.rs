@@ -138,7 +138,9 @@ mod tests {
 
     fn config(epoch: u64, primary: u32) -> PgConfig {
         let primary = Some(DeviceId(primary));
-        let (pg, epoch, volatility) = (PgId::default(), Epoch(epoch), VolatilityId(1));
+        let pg = PgId::default();
+        let epoch = Epoch(epoch);
+        let volatility = VolatilityId(1);
         PgConfig {
             pg,
             epoch,

@@ -114,7 +114,8 @@ impl MeteredBackend {
         usage: Arc<Usage>,
         cipher: Option<VolumeCipher>,
     ) -> Self {
-        let (throttle, lane) = (Arc::clone(&usage.throttle), usage.throttle.open_lane());
+        let throttle = Arc::clone(&usage.throttle);
+        let lane = usage.throttle.open_lane();
         let admission = ThrottleLane { throttle, lane, disconnected: CancellationToken::new(), is_explicit: false };
         usage.connections.fetch_add(1, Ordering::Relaxed);
         Self { volume: VolumeBackend::new(volume, session, admission), usage, cipher }

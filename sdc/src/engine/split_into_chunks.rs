@@ -62,7 +62,8 @@ impl Layout {
 /// Splits a range into up to three pieces: unaligned head, whole blocks, unaligned tail. Zeroing whole blocks punches
 /// holes, whereas a piece with an unaligned edge would be written entirely as data.
 pub fn split_at_block_boundaries(range: ByteRange) -> impl Iterator<Item = ByteRange> {
-    let (start, end) = (range.offset.0, range.end().0);
+    let start = range.offset.0;
+    let end = range.end().0;
     let middle = whole_blocks(range).unwrap_or(ByteRange::new(end, 0));
     [(start, middle.offset.0), (middle.offset.0, middle.end().0), (middle.end().0, end)]
         .into_iter()

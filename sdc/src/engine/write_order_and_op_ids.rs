@@ -158,9 +158,13 @@ mod tests {
 
     #[test]
     fn overlapping_writes_run_in_the_order_of_entering() {
-        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let write_tracker = WriteTracker::default();
+        let ids = OperationIds::new(1);
         let enter = |offset, length| write_tracker.enter(ByteRange::new(offset, length), 1, &ids);
-        let (mut a, mut b, mut c, mut disjoint) = (enter(0, 10), enter(5, 10), enter(12, 2), enter(20, 1));
+        let mut a = enter(0, 10);
+        let mut b = enter(5, 10);
+        let mut c = enter(12, 2);
+        let mut disjoint = enter(20, 1);
         assert!(may_run(&mut a) && may_run(&mut disjoint) && !may_run(&mut b) && !may_run(&mut c));
         write_tracker.leave(a.first);
         assert!(may_run(&mut b), "the write that blocked it has finished");
@@ -171,7 +175,8 @@ mod tests {
 
     #[test]
     fn a_cancelled_waiter_unblocks_later_writes() {
-        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let write_tracker = WriteTracker::default();
+        let ids = OperationIds::new(1);
         let a = write_tracker.enter(ByteRange::new(0, 10), 1, &ids);
         let b = write_tracker.enter(ByteRange::new(5, 10), 1, &ids);
         let mut c = write_tracker.enter(ByteRange::new(12, 2), 1, &ids);
@@ -184,7 +189,8 @@ mod tests {
 
     #[test]
     fn the_low_water_mark_is_the_oldest_write_in_flight() {
-        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(3));
+        let write_tracker = WriteTracker::default();
+        let ids = OperationIds::new(3);
         assert_eq!(write_tracker.low_water(), None);
         let a = write_tracker.enter(ByteRange::new(0, 1), 5, &ids);
         let b = write_tracker.enter(ByteRange::new(9, 1), 1, &ids);
@@ -197,9 +203,12 @@ mod tests {
 
     #[test]
     fn a_waiting_write_does_not_pin_the_low_water_mark() {
-        let (write_tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+        let write_tracker = WriteTracker::default();
+        let ids = OperationIds::new(1);
         let enter = |offset, parts| write_tracker.enter(ByteRange::new(offset, 10), parts, &ids);
-        let (full, behind, other) = (enter(0, 1), enter(5, 2), enter(20, 1));
+        let full = enter(0, 1);
+        let behind = enter(5, 2);
+        let other = enter(20, 1);
         assert_eq!(write_tracker.low_water(), Some(full.first));
         write_tracker.release_ids(full.first);
         assert_eq!(
@@ -227,7 +236,8 @@ mod tests {
         fn no_two_overlapping_writes_run_and_all_get_their_turn(
             script in proptest::collection::vec((0u64..40, 1u64..10, any::<bool>(), any::<prop::sample::Index>()), 1..60),
         ) {
-            let (tracker, ids) = (WriteTracker::default(), OperationIds::new(1));
+            let tracker = WriteTracker::default();
+            let ids = OperationIds::new(1);
             let mut inside: Vec<(ByteRange, Admission, bool)> = Vec::new();
             let mut steps: Vec<_> = script.into_iter().map(Some).collect();
             loop {

@@ -374,7 +374,8 @@ where
             self.slow_client_timer = None;
             return Poll::Pending;
         }
-        let (stall, moved) = (self.budget.stall(), self.bytes_transferred);
+        let stall = self.budget.stall();
+        let moved = self.bytes_transferred;
         let (timer, before) =
             self.slow_client_timer.get_or_insert_with(|| (Box::pin(tokio::time::sleep(stall)), moved));
         while timer.as_mut().poll(context).is_ready() {

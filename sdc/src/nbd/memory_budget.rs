@@ -134,7 +134,8 @@ mod tests {
     #[tokio::test]
     async fn small_requests_never_wait_and_large_ones_wait_for_released_memory() {
         let budget = Budget::new(10 << 20, STALL_TIMEOUT);
-        let (mut first, mut second) = (budget.account(), budget.account());
+        let mut first = budget.account();
+        let mut second = budget.account();
         poll_fn(|context| first.poll_reserve(context, OWN_BYTES + (10 << 20))).await;
         let chunk_write = (1 << 20) + crate::nbd::request::EXTENDED_HEADER_SIZE;
         assert!(poll_fn(|context| Poll::Ready(second.poll_reserve(context, chunk_write).is_ready())).await);

@@ -111,10 +111,12 @@ impl Reply {
             (Some(run @ Payload { first: Piece::Data(_), .. }), piece @ Piece::Data(_)) => run.rest.push(piece),
             (_, piece) => runs.push(Payload { first: piece, rest: Vec::new() }),
         };
-        let (start, mut at) = (self.offset.0, self.offset.0);
+        let start = self.offset.0;
+        let mut at = self.offset.0;
         let end = start + payload.len() as u64;
         for piece in payload.into_pieces() {
-            let (from, to) = (at, at + piece.len() as u64);
+            let from = at;
+            let to = at + piece.len() as u64;
             at = to;
             let Piece::Hole(_) = piece else {
                 add(piece);

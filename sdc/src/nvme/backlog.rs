@@ -50,7 +50,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn under_a_constant_overload_no_command_times_out_or_starves() {
         const DEPTH: u64 = 100;
-        let (backlog, throttle, started) = (Backlog::default(), Throttle::new(), Instant::now());
+        let backlog = Backlog::default();
+        let throttle = Throttle::new();
+        let started = Instant::now();
         throttle.set(Limits { iops: 1, bandwidth: 0 });
         let lane = throttle.open_lane();
         let submit = async |first_sent: Instant| {

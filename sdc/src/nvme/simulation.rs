@@ -98,10 +98,12 @@ struct Simulation {
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_write_never_lands_over_a_newer_one() {
     let only = std::env::var("PFLEX_SEED").ok().map(|seed| seed.parse::<u64>().unwrap());
-    let (mut writes, mut claims) = (0, 0);
+    let mut writes = 0;
+    let mut claims = 0;
     for seed in only.map_or(0..=SEEDS, |seed| seed..=seed) {
         let (acknowledged, claimed) = run(seed, None).await.unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-        (writes, claims) = (writes + acknowledged, claims + claimed);
+        writes += acknowledged;
+        claims += claimed;
     }
     assert!(only.is_some() || (writes > 500 && claims > 200), "only {writes} writes and {claims} claims");
 }
@@ -126,7 +128,8 @@ async fn run(seed: u64, bug: Option<Bug>) -> Result<(u64, usize), String> {
     simulation.submit();
     for step in 0..STEPS {
         simulation.step(step);
-        let (block, acknowledged) = (simulation.cluster.borrow().block, simulation.value - 1);
+        let block = simulation.cluster.borrow().block;
+        let acknowledged = simulation.value - 1;
         if block < acknowledged {
             return Err(format!("step {step}: the block has {block} after {acknowledged} was acknowledged"));
         }
@@ -157,7 +160,9 @@ impl Simulation {
 
     fn connect(&mut self) {
         let path = Rc::new(Path::new());
-        let (own, cluster, bug) = (Rc::clone(&path), Rc::clone(&self.cluster), self.bug);
+        let own = Rc::clone(&path);
+        let cluster = Rc::clone(&self.cluster);
+        let bug = self.bug;
         let claiming = async move { own.run(SdcId(1), || claim(&cluster, bug)).await }.boxed_local();
         self.controllers.push(Controller {
             path,

@@ -105,7 +105,8 @@ impl Target {
 
     /// Accepts connections until the target stops. Every listener serves both discovery and IO.
     pub(crate) fn listen(self: &Arc<Self>, listener: TcpListener) {
-        let (target, slots) = (Arc::clone(self), ConnectionSlots::new(MAX_UNAUTHENTICATED));
+        let target = Arc::clone(self);
+        let slots = ConnectionSlots::new(MAX_UNAUTHENTICATED);
         self.connections.spawn(async move {
             while let Some(accepted) = target.draining.run_until_cancelled(listener.accept()).await {
                 let Ok((stream, peer)) = accepted.inspect_err(|error| warn!(%error, "cannot accept NVMe connections"))
@@ -157,7 +158,8 @@ impl Target {
         if has_begun || has_moved {
             self.gateways.send_replace(());
         }
-        (directory.assignment, directory.polled_at) = (assignment, polled_at);
+        directory.assignment = assignment;
+        directory.polled_at = polled_at;
     }
 
     pub(super) fn is_up_to_date(&self) -> bool {
@@ -217,7 +219,8 @@ impl Target {
         else {
             return;
         };
-        (*disconnect, *refusal) = (None, None);
+        *disconnect = None;
+        *refusal = None;
         let is_full = controllers.len() >= MAX_CONTROLLERS;
         if let Some(old) = controllers.iter().position(|other| other.id == controller.id).or(is_full.then_some(0)) {
             controllers.remove(old).ended.cancel();

@@ -162,7 +162,8 @@ impl MemoryExports {
             read_only,
             minimum_block: MINIMUM_BLOCK_SIZE,
         };
-        let (backend, ended) = (Arc::new(MemoryBackend::new(size)), CancellationToken::new());
+        let backend = Arc::new(MemoryBackend::new(size));
+        let ended = CancellationToken::new();
         let mut exports = self.exports.into_inner().unwrap_or_else(PoisonError::into_inner);
         exports.insert(name.to_owned(), MemoryExport { info, backend, ended });
         Self { exports: RwLock::new(exports) }

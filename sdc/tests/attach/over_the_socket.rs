@@ -37,7 +37,8 @@ impl Host {
         let (mdm, endpoint) = start_mdm(&cluster).await;
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(&endpoint, dir.path());
-        (config.io_deadline, config.nbd_max_connections) = (Duration::from_millis(200), 2);
+        config.io_deadline = Duration::from_millis(200);
+        config.nbd_max_connections = 2;
         let mut host = Self { cluster, mdm, config, shutdown: CancellationToken::new(), running: None, _dir: dir };
         host.restart(|_| {}).await;
         host
@@ -174,7 +175,8 @@ async fn an_attachment_is_served_reported_and_released() {
     assert_eq!(devices[0].write(0, b"data").await, 0);
     assert_eq!(devices[3].read(0, 4).await, b"data");
     host.call(Request::Describe(reference_with("a", |described| described.device = "/dev/nbd0".into()))).await;
-    let (stats, demo) = (host.stats().await, host.demo().await);
+    let stats = host.stats().await;
+    let demo = host.demo().await;
     assert_eq!((stats.connections, stats.max_connections, demo.connections), (0, 2, 1));
     let attachment = demo.attachment.unwrap();
     assert_eq!((attachment.state(), attachment.device.as_str()), (AttachmentState::Active, "/dev/nbd0"));
@@ -265,7 +267,8 @@ async fn a_new_size_or_access_mode_ends_the_group() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unmap_ends_waiting_io_and_outlasts_a_new_mapping() {
     let mut host = Host::start().await;
-    let (a, b) = (reference("a"), reference("b"));
+    let a = reference("a");
+    let b = reference("b");
     host.cluster.kill_device(DeviceId(1)).await;
     let mut device = host.open(&a, 1).await;
     device.send(nbd::WRITE, 0, 0, 4, b"data").await;
@@ -330,11 +333,13 @@ async fn a_missed_unmap_fails_the_attachment_whether_the_map_or_a_token_reports_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_identity_fails_no_attachment_and_new_write_access_no_reader() {
     let mut host = Host::start().await;
-    let (writer, reader) = (reference("a"), reference_with("b", |attachment| attachment.read_only = true));
+    let writer = reference("a");
+    let reader = reference_with("b", |attachment| attachment.read_only = true);
     let identity = |mapped_epoch, writable_epoch| {
         move |map: &mut pb::ClusterMap| {
             let mapping = &mut map.volumes[0].mappings[0];
-            (mapping.mapped_epoch, mapping.writable_epoch) = (mapped_epoch, writable_epoch);
+            mapping.mapped_epoch = mapped_epoch;
+            mapping.writable_epoch = writable_epoch;
         }
     };
     host.restart(identity(5, 6)).await;

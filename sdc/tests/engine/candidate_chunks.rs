@@ -23,7 +23,8 @@ async fn cluster_with(version: u16, chunks: &[u64]) -> FakeCluster {
 
 /// Walks the first `size` bytes with block status requests, and returns the chunks in which data starts.
 async fn chunks_with_data(client: &Client, size: u64) -> Vec<u64> {
-    let (mut offset, mut found) = (0, Vec::new());
+    let mut offset = 0;
+    let mut found = Vec::new();
     while offset < size {
         for extent in client.volume.extents(ByteRange::new(offset, size - offset), 1000).await.unwrap() {
             if extent.state == ExtentState::Data {
@@ -89,7 +90,8 @@ async fn discarding_100_tib_writes_only_to_chunks_with_data_and_uses_few_operati
     for offset in offsets {
         client.write(offset, vec![1; BLOCK as usize]).await.unwrap();
     }
-    let (before, low_water) = (counts(&cluster).1, cluster.shared().highest_low_water);
+    let before = counts(&cluster).1;
+    let low_water = cluster.shared().highest_low_water;
     client.volume.trim(ByteRange::new(0, HUGE), Durability::Policy).await.unwrap();
     let (ranged, others) = counts(&cluster);
     assert!(ranged == 2 && others - before <= 3 + 4, "{ranged} ranged queries, {} others", others - before);

@@ -58,7 +58,8 @@ async fn in_a_sync_pool_nothing_is_sent() {
 async fn a_flush_of_lost_writes_fails_and_closes_all_connections() {
     let cluster = FakeCluster::start(1, 1).await;
     let client = writeback(&cluster, UnflushedMarks::disabled());
-    let (session, other) = (client.volume.volume().session(&CancellationToken::new()), connect(&client));
+    let session = client.volume.volume().session(&CancellationToken::new());
+    let other = connect(&client);
     client.write(0, vec![1; 4096]).await.unwrap();
     cluster.lose_unflushed_writes();
     let error = client.volume.flush().await.unwrap_err();
@@ -87,7 +88,8 @@ async fn a_changed_volatility_id_is_noticed_without_a_flush() {
 
 #[tokio::test]
 async fn a_restarted_client_flushes_with_the_earlier_volatility_id() {
-    let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::start(1, 1).await;
+    let dir = tempfile::tempdir().unwrap();
     let marks = || UnflushedMarks::in_dir(dir.path().to_owned());
     let before = writeback(&cluster, marks());
     before.write(0, vec![1; 4096]).await.unwrap();
@@ -114,7 +116,8 @@ async fn a_restarted_client_flushes_with_the_earlier_volatility_id() {
 
 #[tokio::test]
 async fn outdated_marks_of_clean_pgs_are_removed() {
-    let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::start(1, 1).await;
+    let dir = tempfile::tempdir().unwrap();
     let client = writeback(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()));
     client.write(0, vec![1; 4096]).await.unwrap();
     client.volume.flush().await.unwrap();
@@ -129,7 +132,8 @@ async fn outdated_marks_of_clean_pgs_are_removed() {
 
 #[tokio::test]
 async fn a_mark_file_that_cannot_be_read_fails_the_first_flush() {
-    let (cluster, dir) = (FakeCluster::start(1, 1).await, tempfile::tempdir().unwrap());
+    let cluster = FakeCluster::start(1, 1).await;
+    let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(format!("unflushed-{}.json", VOLUME.0)), "{").unwrap();
     let client = writeback(&cluster, UnflushedMarks::in_dir(dir.path().to_owned()));
     assert!(client.volume.flush().await.is_err());

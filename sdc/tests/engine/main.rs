@@ -83,7 +83,8 @@ fn client_of_boot(
     let process = ProcessId::from_bytes(PROCESS);
     let identity = Identity { cluster: ClusterId::default(), sdc: SdcId(1), process, boot };
     let engine = Engine::new(identity, timeouts, Arc::clone(&cluster.routes), marks);
-    let (keeper, shutdown) = (Arc::new(TokenKeeper::default()), CancellationToken::new());
+    let keeper = Arc::new(TokenKeeper::default());
+    let shutdown = CancellationToken::new();
     let auth = keeper.auth(VOLUME);
     let issuer = Issuer { shared: Arc::clone(&cluster.shared), next: AtomicU64::new(1) };
     let stop = shutdown.clone();
@@ -152,7 +153,8 @@ async fn without_a_token_for_the_operation_nothing_is_sent_and_the_deadline_coun
 async fn what_is_written_over_several_chunks_at_any_byte_is_read_back() {
     let cluster = FakeCluster::start(1, 1).await;
     let client = client(&cluster, timeouts());
-    let (offset, data) = ((1 << 20) - 777, pattern(3 << 20, 3));
+    let offset = (1 << 20) - 777;
+    let data = pattern(3 << 20, 3);
     client.write(offset, data.clone()).await.unwrap();
     assert_eq!(client.read(offset, data.len() as u64).await.unwrap(), data);
     assert_eq!(client.read(offset - 10, 20).await.unwrap(), [&[0; 10][..], &data[..10]].concat());
@@ -314,7 +316,8 @@ async fn allocation_is_reported_as_the_primaries_know_it() {
     let extents = reported(client.volume.extents(range, 100).await.unwrap());
     let before = (1 << 20) - BLOCK - 100;
     let after = range.length.0 - before - 2 * BLOCK;
-    let (data, hole) = (ExtentState::Data, ExtentState::Hole);
+    let data = ExtentState::Data;
+    let hole = ExtentState::Hole;
     assert_eq!(extents, [(hole, before), (data, 2 * BLOCK), (hole, after)], "neighbours in two chunks are one extent");
     assert_eq!(reported(client.volume.extents(range, 1).await.unwrap()), [(hole, before)]);
     let long = reported(client.volume.extents(ByteRange::new(0, 1 << 50), 100).await.unwrap());
@@ -420,7 +423,8 @@ async fn a_delayed_write_never_overwrites_a_later_one() {
             let session = volume.session(&CancellationToken::new());
             Arc::new(MeteredBackend::new(Arc::clone(volume), session, Arc::clone(&usage), None))
         };
-        let (first, second) = (connection(), connection());
+        let first = connection();
+        let second = connection();
         usage.throttle.set(Limits { iops: 20, bandwidth: 0 });
         let write = |of: &Arc<MeteredBackend>, offset: u64, fill: u8| {
             let of = Arc::clone(of);

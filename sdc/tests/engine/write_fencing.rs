@@ -52,7 +52,8 @@ async fn a_write_without_a_deadline_behind_an_unfenceable_write_is_reported_and_
         }
     };
     let shared = Arc::clone(&cluster.shared);
-    let (volume, has_arrived) = (client.volume.volume(), || !shared.lock().unwrap().writes.is_empty());
+    let volume = client.volume.volume();
+    let has_arrived = || !shared.lock().unwrap().writes.is_empty();
     let mut abandoned = Box::pin(client.write(0, pattern(4096, 1)));
     tokio::select! {
         outcome = &mut abandoned => panic!("the write got no reply, yet it ended with {outcome:?}"),
@@ -80,7 +81,8 @@ async fn an_abandoned_write_is_fenced_in_the_pg_that_it_was_sent_to() {
     cluster.split_pgs();
     cluster.publish();
     let retries = client.retries();
-    let (writing, again) = (Arc::clone(&client), pattern(4096, 2));
+    let writing = Arc::clone(&client);
+    let again = pattern(4096, 2);
     let abandoned = tokio::spawn(async move { writing.write(offset, again).await });
     let until = async |what: &str, reached: &dyn Fn() -> bool| {
         let ended = Instant::now() + Duration::from_secs(20);

@@ -37,7 +37,8 @@ async fn a_reply_has_a_bounded_number_of_extents_and_makes_progress() {
     for block in (0..SIZE / 4096).step_by(2) {
         assert_eq!(client.write(block * 4096, &[1; 4096]).await, 0);
     }
-    let (mut at, mut requests) = (0, 0);
+    let mut at = 0;
+    let mut requests = 0;
     while at < SIZE {
         let extents = client.ask(BLOCK_STATUS, 0, at, SIZE - at).await.extents();
         assert!(extents.len() <= 1 << 20);

@@ -90,7 +90,8 @@ async fn a_server_that_ends_answers_what_runs_and_nothing_else() {
 #[tokio::test]
 async fn a_server_that_ends_closes_its_port_before_any_connection() {
     let server = Server::with_defaults().await;
-    let (mut idle, mut busy) = (server.open(Form::Structured).await, server.open(Form::Structured).await);
+    let mut idle = server.open(Form::Structured).await;
+    let mut busy = server.open(Form::Structured).await;
     server.hold();
     busy.send(READ, 0, 0, 512, &[]).await;
     server.wait_for_requests(1).await;
@@ -125,7 +126,8 @@ async fn requests_waiting_for_memory_are_not_started_at_shutdown() {
 async fn what_does_not_finish_in_time_is_closed_without_an_answer() {
     let limits = ServerLimits { drain_timeout: Duration::from_millis(300), ..ServerLimits::default() };
     let server = Server::start(limits, 0).await;
-    let (mut waiting, mut slow) = (server.open(Form::Structured).await, server.open(Form::Simple).await);
+    let mut waiting = server.open(Form::Structured).await;
+    let mut slow = server.open(Form::Simple).await;
     // This reply exceeds the socket buffers, so it is only partly sent when the drain timeout expires.
     let sent = slow.send(READ, 0, 0, 32 << 20, &[]).await;
     slow.stream.peek(&mut [0]).await.unwrap();

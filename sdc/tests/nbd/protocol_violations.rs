@@ -63,7 +63,8 @@ async fn absurd_lengths_are_refused_and_nothing_is_kept_for_them() {
         data[at..at + length].fill(0xff);
         data
     };
-    let (named, queried) = (export("demo", &[]), meta("demo", &["base:"]));
+    let named = export("demo", &[]);
+    let queried = meta("demo", &["base:"]);
     for (kind, data) in [
         (OPT_INFO, huge(named.clone(), 0, 4)),
         (OPT_GO, huge(named, 8, 2)),

@@ -113,7 +113,8 @@ async fn unknown_commands_and_flags_are_einval_and_nobody_is_disconnected() {
 #[tokio::test]
 async fn flush_covers_what_other_connections_were_answered() {
     let server = Server::with_defaults().await;
-    let (mut writing, mut flushing) = (server.open(Form::Structured).await, server.open(Form::Simple).await);
+    let mut writing = server.open(Form::Structured).await;
+    let mut flushing = server.open(Form::Simple).await;
     assert!(writing.flags & (1 << 8) != 0, "CAN_MULTI_CONN");
     assert_eq!(writing.write(0, b"data").await, 0);
     assert_eq!(flushing.ask(FLUSH, 0, 0, 0).await.error, 0);

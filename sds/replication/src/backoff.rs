@@ -32,10 +32,12 @@ mod tests {
 
     #[test]
     fn it_doubles_to_a_minute_and_jitter_takes_up_to_a_quarter() {
-        let (mut late, mut early) = (Backoff::default(), Backoff::default());
+        let mut late = Backoff::default();
+        let mut early = Backoff::default();
         let pauses: Vec<_> = (0..9).map(|_| late.next_delay(0).as_secs()).collect();
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60, 60]);
-        let (first, max) = (Duration::from_millis(50), Duration::from_secs(5));
+        let first = Duration::from_millis(50);
+        let max = Duration::from_secs(5);
         let mut refused = Backoff::default();
         let pauses: Vec<_> = (0..9).map(|_| refused.next_delay_within(first, max).as_millis()).collect();
         assert_eq!(pauses, [50, 100, 200, 400, 800, 1_600, 3_200, 5_000, 5_000]);

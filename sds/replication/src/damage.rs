@@ -37,7 +37,8 @@ impl<D: Clone> Pg<D> {
                 primary.fail(base, cx);
             }
             Role::Secondary(secondary) if secondary.is_opened() => {
-                (base.failed, base.leaving) = (true, true);
+                base.failed = true;
+                base.leaving = true;
                 base.send(cx, secondary.primary(), Body::CannotApply);
             }
             Role::Primary(_) | Role::Secondary(_) | Role::Joiner(_) | Role::Outside | Role::NoPrimary => {}

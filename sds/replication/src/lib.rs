@@ -46,6 +46,7 @@ mod pg_split;
 mod primary;
 mod rebuild;
 mod replica;
+mod role;
 mod scrub;
 mod secondary;
 mod send_gate;

@@ -17,11 +17,12 @@ use super::{
     limits::RESYNC_BACKLOG,
     message::{Body, Message},
     operations::OperationTable,
-    primary::{Primary, window::WriteWindow},
+    primary::Primary,
     rebuild::{
         joiner::{Joiner, cannot_apply},
         source::{Resync, ResyncDemand},
     },
+    role::{enter_role, leave_role, return_leases},
     secondary::Secondary,
     send_gate::SendGate,
     state::{Cx, ReplicaState},
@@ -292,7 +293,8 @@ impl<D: Clone> Pg<D> {
                 primary.on_verified(base, cx, None, (round, chunk), verified);
             }
             (Event::Verified { round, chunk, verified }, Role::Secondary(secondary)) => {
-                let (scrub, round) = (round, secondary.round());
+                let scrub = round;
+                let round = secondary.round();
                 base.send(cx, secondary.primary(), Body::Verified { round, scrub, chunk, verified });
             }
             (Event::Reserved { chunk, granted }, Role::Secondary(secondary)) => {
@@ -407,7 +409,8 @@ impl<D: Clone> Pg<D> {
             return;
         }
         if let Some(known) = base.config.as_mut().filter(|known| known.epoch == config.epoch) {
-            (known.min_in_sync, known.coding) = (config.min_in_sync, config.coding);
+            known.min_in_sync = config.min_in_sync;
+            known.coding = config.coding;
             if let Role::Primary(primary) = &mut self.role {
                 primary.on_joiners(base, cx, joiners);
             }
@@ -508,7 +511,9 @@ impl<D: Clone> Pg<D> {
     /// S4: a replica that cannot apply an ordered write must leave before any later write is acknowledged.
     fn on_store_failed(&mut self, cx: &mut Cx<'_, D>, no_space: bool) {
         let base = &mut self.base;
-        (base.failed, base.no_space, base.leaving) = (true, no_space, false);
+        base.failed = true;
+        base.no_space = no_space;
+        base.leaving = false;
         match &mut self.role {
             Role::Primary(primary) => primary.fail(base, cx),
             Role::Secondary(secondary) => base.send(cx, secondary.primary(), Body::CannotApply),
@@ -519,82 +524,5 @@ impl<D: Clone> Pg<D> {
             }
             Role::Outside | Role::NoPrimary => {}
         }
-    }
-}
-
-/// Ends this replica's role in its PG. Returns the in-flight writes if it was primary.
-pub(super) fn leave_role<D: Clone>(
-    role: Role<D>,
-    base: &mut ReplicaState<D>,
-    cx: &mut Cx<'_, D>,
-) -> Option<WriteWindow<D>> {
-    base.release_all_blocks(cx);
-    base.release_grant(cx);
-    match role {
-        Role::Primary(primary) => Some(primary.close(base, cx)),
-        Role::Secondary(secondary) => {
-            if secondary.has_reserved() {
-                cx.emit(Effect::ReleaseReservations);
-            }
-            None
-        }
-        Role::Joiner(joiner) => {
-            if joiner.has_reserved() {
-                cx.emit(Effect::ReleaseReservations);
-            }
-            None
-        }
-        Role::Outside | Role::NoPrimary => None,
-    }
-}
-
-/// Returns a former primary's leases, so that the new primary need not wait for them to expire (S6). A secondary's
-/// reply to `Collect` does the same, but this replica may have left the PG.
-fn return_leases<D: Clone>(was_primary: bool, base: &ReplicaState<D>, cx: &mut Cx<'_, D>) {
-    let primary = base.config.as_ref().and_then(CoreConfig::primary_member);
-    if let Some(primary) = primary.filter(|primary| was_primary && *primary != base.own) {
-        base.send(cx, primary, Body::ReturnLeases);
-    }
-}
-
-/// Clears a replica's record of a failed store change, so that the store accepts its changes again.
-pub(super) fn clear_failure<D: Clone>(base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>) {
-    (base.failed, base.no_space, base.behind) = (false, false, false);
-    let ticket = base.ticket();
-    cx.emit(Effect::ClearFailure { ticket });
-}
-
-/// Enters the role, such as primary or secondary, that the PG's configuration gives this replica.
-fn enter_role<D: Clone>(
-    base: &mut ReplicaState<D>,
-    cx: &mut Cx<'_, D>,
-    joiners: Vec<Member>,
-    window: Option<WriteWindow<D>>,
-) -> Role<D> {
-    if base.behind && base.config.as_ref().is_some_and(|config| config.forced) {
-        // Forced promotion: the operator has accepted the data loss, so a failed replica may serve (S12).
-        clear_failure(base, cx);
-    }
-    let Some(config) = &base.config else { return Role::Outside };
-    let named = config.in_sync.iter().any(|member| base.is_same(*member, base.own));
-    let primary = config.primary_member();
-    if named && primary.is_some_and(|primary| base.is_same(primary, base.own)) {
-        let window = window.unwrap_or_default();
-        let mut primary = Primary::open(base, cx, joiners, window);
-        if base.failed {
-            primary.fail(base, cx);
-        }
-        primary.try_serve(base, cx);
-        return Role::Primary(Box::new(primary));
-    }
-    if let Some(window) = window {
-        Primary::abandon(window, base, cx);
-    }
-    match (named, primary) {
-        (true, Some(primary)) => Role::Secondary(Secondary::new(primary)),
-        (true, None) => Role::NoPrimary,
-        // An earlier incarnation is in sync. The MDM will name this one; until then no chunk may become unsynced.
-        (false, _) if config.in_sync.iter().any(|member| member.device == base.own.device) => Role::Outside,
-        (false, primary) => Role::Joiner(Joiner::new(primary)),
     }
 }

@@ -72,7 +72,8 @@ impl Secondary {
         self.repairing = None;
         // `Durable` replies were lost while disconnected, and the primary may have nothing to resend (safety rule S14).
         if self.opened && base.is_writeback() {
-            let (round, through) = (self.round, self.received);
+            let round = self.round;
+            let through = self.received;
             base.send_when_durable(cx, self.primary, Body::Durable { round, through });
         }
     }
@@ -275,7 +276,9 @@ fn send_list<D: Clone>(
     above: Option<Sequence>,
     page: VersionPage,
 ) {
-    let (highest, watermark, rest) = (base.highest(), base.committed, page.rest());
+    let highest = base.highest();
+    let watermark = base.committed;
+    let rest = page.rest();
     let list = Body::VersionList { round, highest, watermark, entries: page.entries, more: rest.is_some() };
     base.send_when_durable(cx, primary, list);
     if let Some(range) = rest {

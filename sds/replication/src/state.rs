@@ -163,7 +163,8 @@ impl<D: Clone> ReplicaState<D> {
     /// (safety rule S25).
     pub(super) fn replace_operations(&mut self, cx: &mut Cx<'_, D>, operations: OperationSnapshot) {
         self.operations.replace(&operations);
-        let (ticket, last) = (self.ticket(), self.last);
+        let ticket = self.ticket();
+        let last = self.last;
         let watermark = if self.watermark_volatility == self.volatility() { self.committed } else { Sequence(0) };
         self.floor = last;
         cx.emit(Effect::ReplaceOperations { ticket, operations, watermark, last });
@@ -235,7 +236,8 @@ impl<D: Clone> ReplicaState<D> {
         if self.may_hold_grant && write.reservation == Some(ReservationId::GRANT) {
             cx.emit(Effect::DrawGrant { space: Space::of_write(write.layer, write.extent) });
         }
-        let (ticket, view) = (self.ticket(), self.view_for_zeroing(&write));
+        let ticket = self.ticket();
+        let view = self.view_for_zeroing(&write);
         cx.emit(Effect::Apply { ticket, write, view, watermark: self.committed });
         ticket
     }

@@ -99,7 +99,8 @@ impl Filler {
             let sequence = store.report(*pg).map_or(Sequence(0), |report| report.highest.sequence);
             (pg.index, (*pg, Version { epoch: config.epoch, sequence }, config.volatility))
         });
-        let (pgs, client) = (pgs.collect(), Client { sdc: SDC, volume: VolumeId(volume) });
+        let pgs = pgs.collect();
+        let client = Client { sdc: SDC, volume: VolumeId(volume) };
         Ok(Self {
             store,
             device,
@@ -139,7 +140,8 @@ impl Filler {
         let watermark = version.sequence;
         version.sequence.0 += 1;
         let operation = OperationId(version.sequence.0);
-        let (data, checksums) = (Some(self.zeros.slice(..blocks.bytes())), zero_checksums(blocks.count().into()));
+        let data = Some(self.zeros.slice(..blocks.bytes()));
+        let checksums = zero_checksums(blocks.count().into());
         self.store.apply(OrderedWrite {
             pg: *pg,
             chunk,

@@ -126,7 +126,9 @@ impl Identity {
                 }
                 written => written?,
             }
-            (self.cluster, self.generation, self.is_saved) = (Some(cluster), generation, true);
+            self.cluster = Some(cluster);
+            self.generation = generation;
+            self.is_saved = true;
         }
         Ok(())
     }
@@ -140,7 +142,8 @@ mod tests {
     fn nothing_is_written_where_the_right_directory_is_missing() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("data");
-        let (ours, other) = (ClusterId::from_bytes([3; 16]), ClusterId::from_bytes([4; 16]));
+        let ours = ClusterId::from_bytes([3; 16]);
+        let other = ClusterId::from_bytes([4; 16]);
         for exists in [false, true] {
             let mut identity = Identity::load(&dir, &UsedDevices::default(), true).unwrap();
             identity.save_generation(ours, ClusterGeneration(7)).unwrap();

@@ -40,7 +40,8 @@ pub(super) async fn run(server: Arc<Server>, listener: Listener, map: map::Watch
         match listener.accept().await {
             Ok((stream, peer)) => {
                 let Some(slot) = slots.acquire(peer.ip().to_canonical()) else { continue };
-                let (server, map) = (Arc::clone(&server), map.clone());
+                let server = Arc::clone(&server);
+                let map = map.clone();
                 tokio::spawn(async move {
                     let claimed = tokio::select! {
                         claimed = handshake(&server, &map, stream) => claimed,
@@ -154,7 +155,8 @@ mod tests {
     async fn only_a_small_hello_is_read_from_a_stranger() {
         use FrameKind::{Hello, Write};
         for (kind, padding, is_read) in [(Hello, 16 << 10, true), (Hello, 1 << 20, false), (Write, 0, false)] {
-            let (mut queue, mut bytes) = (FrameQueue::default(), Vec::new());
+            let mut queue = FrameQueue::default();
+            let mut bytes = Vec::new();
             queue.push(kind, 0, &0_u8, vec![0; padding].into());
             queue.send_all(&mut bytes).await.unwrap();
             assert_eq!(read_hello(&mut FrameReader::new(&bytes[..])).await.is_ok(), is_read, "{kind:?}, {padding}");

@@ -91,7 +91,8 @@ fn problems(server: &Server) -> DeviceProblems {
         found.refused.push(UnusedDisk { path: device.file.path.display().to_string(), why: device.why });
     }
     for device in server.devices().iter() {
-        let (device_id, counters) = (device.own.device.0, &device.counters);
+        let device_id = device.own.device.0;
+        let counters = &device.counters;
         found.catalogs.extend(counters.metadata.catalog_failure().map(|why| CatalogFailure { device_id, why }));
         let row = |chunk: ChunkId| UnreadableChunk { device_id, vtree_id: chunk.vtree.0, index: chunk.index.0 };
         found.unreadable.extend(counters.unreadable_examples().iter().copied().map(row));

@@ -100,7 +100,8 @@ pub(super) async fn run(server: Arc<Server>) {
 }
 
 async fn stream_with_retry(server: Arc<Server>) {
-    let (mut keys, mut search) = (Vec::new(), LeaderSearch::for_stream(&server.client));
+    let mut keys = Vec::new();
+    let mut search = LeaderSearch::for_stream(&server.client);
     loop {
         let (endpoint, connection) = server.client.leader_guess();
         let on_reply = || search.record_success(&endpoint);
@@ -241,11 +242,14 @@ impl LastAnswered {
 /// Sends a heartbeat every second, and immediately when a revocation is newly confirmed or a device or a link fails,
 /// since PGs wait for that report. Sends one extra when a reply is overdue.
 async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, answered: Arc<LastAnswered>) {
-    let (mut before, mut complained, mut next_padded_ms) = (0, false, 0);
+    let mut before = 0;
+    let mut complained = false;
+    let mut next_padded_ms = 0;
     let mut trouble = server.links.trouble();
     loop {
         trouble.mark_unchanged();
-        let (confirmed, down) = (server.confirmed_revision(), server.down_devices());
+        let confirmed = server.confirmed_revision();
+        let down = server.down_devices();
         let ended_peers = server.ended_peers();
         let sent_ms = now_ms();
         // Only the regular heartbeats are padded. The extra ones, which confirm cluster map changes up to fifty times a

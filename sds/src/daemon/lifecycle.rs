@@ -221,7 +221,8 @@ impl LocalState {
         let devices = UsedDevices::inspect(config).await;
         let is_database_missing = devices.miss_database(config, reinitialize);
         let identity = Identity::load(&config.data_dir, &devices, is_database_missing)?;
-        let (name, members) = (format!("sds {}", config.name), config.mdm.clone());
+        let name = format!("sds {}", config.name);
+        let members = config.mdm.clone();
         let client = match is_database_missing {
             true => MdmClient::new(name, members, tls),
             // The MDM client persists the list of MDMs, because all configured ones may have been replaced by the next
@@ -271,7 +272,8 @@ fn start_devices(
     open: Vec<devices::OpenDevice>,
 ) -> Result<Vec<DeviceHandle>, SdsError> {
     let start = |(device, open): (DeviceId, devices::OpenDevice)| {
-        let (emptied, replayed) = (open.opened.reinitialized, open.opened.replayed_groups);
+        let emptied = open.opened.reinitialized;
+        let replayed = open.opened.replayed_groups;
         let handle = common.start(device, open)?;
         info!(sds = %name, %device, incarnation = %handle.own.incarnation, emptied, replayed, "device in service");
         Ok(handle)

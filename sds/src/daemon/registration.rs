@@ -217,7 +217,9 @@ impl Registration<'_> {
         }
         if introduced.awaited {
             let generation = ClusterGeneration(introduced.cluster_generation);
-            let (client, name, process) = (self.client, self.config.name.as_str(), self.process);
+            let client = self.client;
+            let name = self.config.name.as_str();
+            let process = self.process;
             let reporter = Reporter { client, name, process, generation };
             for device in open {
                 let reported = reporter.report(device).await;

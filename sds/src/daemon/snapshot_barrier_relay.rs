@@ -69,7 +69,8 @@ async fn run_stream(server: &Server, map: &Watcher, connection: Connection) -> R
     let mut orders =
         opened.map_err(|_| Status::deadline_exceeded("the MDM leader did not respond in time"))??.into_inner();
     // The reporting and prepare tasks are aborted when the stream to the MDM leader ends.
-    let (mut tasks, mut reporting) = (JoinSet::new(), HashSet::new());
+    let mut tasks = JoinSet::new();
+    let mut reporting = HashSet::new();
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     loop {
         tokio::select! {
@@ -139,7 +140,8 @@ fn report(
     leader: mpsc::Sender<LayersReport>,
 ) -> impl Future<Output = ()> + use<> {
     let device_id = device.own.device.0;
-    let (mut layers, mut usage) = (device.counters.layers.subscribe(), device.counters.usage.subscribe());
+    let mut layers = device.counters.layers.subscribe();
+    let mut usage = device.counters.usage.subscribe();
     layers.mark_changed();
     usage.mark_changed();
     // All devices report to a new leader. At once, their counts would delay the heartbeats of a large cluster.

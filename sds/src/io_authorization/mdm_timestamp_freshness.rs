@@ -113,7 +113,8 @@ mod tests {
 
     fn open(token: &Token, map: &ClusterMap, leader_time: LeaderTime) -> Result<Authorization, RefusalCode> {
         let now = AuthContext { map, leader_time: Some(leader_time), grace: None };
-        let (cluster, process) = (ClusterId::from_bytes([9; 16]), ProcessId::from_bytes([1; 16]));
+        let cluster = ClusterId::from_bytes([9; 16]);
+        let process = ProcessId::from_bytes([1; 16]);
         Authorization::new(token.clone(), cluster, SdcId(3), process, VolumeId(1), now).map_err(|refused| refused.code)
     }
 
@@ -169,9 +170,11 @@ mod tests {
             None => (1, mdm(issued_at)),
         };
         let at = |ms| MonotonicTime::from_start(Duration::from_millis(ms));
-        let (mut follower, mut sessions, mut last): (_, Vec<Authorization>, _) =
-            (LogTimeFollower::default(), vec![], 0);
-        let (mut due, mut issued_at) = (1_000, 0);
+        let mut follower = LogTimeFollower::default();
+        let mut sessions: Vec<Authorization> = vec![];
+        let mut last = 0;
+        let mut due = 1_000;
+        let mut issued_at = 0;
         for now in (0..end).step_by(100) {
             if now >= due && issued_at < partitioned_at {
                 // The MDM leader's timestamps arrive in order, delayed by up to `MAX_STAMP_DELAY`.

@@ -429,7 +429,9 @@ pub(super) mod tests {
         let open = |token: Token, epoch, process, seconds| {
             let leader_time = Some(LeaderTime { stamp: token.issued, age: Duration::from_secs(seconds) });
             let now = AuthContext { map: &map(epoch), leader_time, grace: Some((&permit, at(seconds))) };
-            let (cluster, sdc, volume) = (token.cluster, token.sdc, token.volume);
+            let cluster = token.cluster;
+            let sdc = token.sdc;
+            let volume = token.volume;
             Authorization::new(token, cluster, sdc, process, volume, now).err().map(|refused| refused.code)
         };
         let own = token().process;
@@ -448,7 +450,8 @@ pub(super) mod tests {
 
     #[test]
     fn a_flush_names_a_placement_group_and_no_range() {
-        let (map, leader_time) = (map(1), Some(LeaderTime { stamp: LogTime(10), age: std::time::Duration::ZERO }));
+        let map = map(1);
+        let leader_time = Some(LeaderTime { stamp: LogTime(10), age: std::time::Duration::ZERO });
         let now = AuthContext { map: &map, leader_time, grace: None };
         let flush = IoHeader { chunk: ChunkId::default(), ..io(0, 0, 0) };
         let allowed = |io| authorization().check_io(&io, IoIntent::Flush, now).map_err(|refused| refused.code);

@@ -11,7 +11,8 @@ impl Store {
     /// Makes freed disk space (units and slots) reusable once no checkpoint or read accesses it.
     pub(super) fn release_quarantine(&mut self) {
         let completed = self.checkpoint.completed();
-        let (mut waiting, mut units) = (Vec::new(), 0);
+        let mut waiting = Vec::new();
+        let mut units = 0;
         for quarantined in std::mem::take(&mut self.space.quarantine) {
             let Freed { unit, discard, ref slots } = quarantined.freed;
             #[cfg(test)]
@@ -34,7 +35,8 @@ impl Store {
                 self.space.deallocate(unit, false);
             }
         }
-        (self.space.quarantine, self.space.quarantined) = (waiting, units);
+        self.space.quarantine = waiting;
+        self.space.quarantined = units;
         self.update_reserved_units();
     }
 
@@ -48,7 +50,8 @@ impl Store {
         let Some(units) = self.space.next_discard() else { return };
         let offset = self.superblock.geometry.unit_offset(units.start);
         let length = units.len() as u64 * u64::from(CHUNK_SIZE);
-        let (sender, began) = (self.sender.clone(), Instant::now());
+        let sender = self.sender.clone();
+        let began = Instant::now();
         // A discard that fails costs nothing but space on a sparse file.
         let done = move |_: Outcome| drop(sender.send(Event::Discarded(began.elapsed())));
         self.device.submit(Op::Discard { offset, length }, Box::new(done));

@@ -57,7 +57,8 @@ impl BlockSet {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = u16> {
-        let (mut words, mut at) = (self.0, 0);
+        let mut words = self.0;
+        let mut at = 0;
         std::iter::from_fn(move || {
             while *words.get(at)? == 0 {
                 at += 1;

@@ -76,7 +76,8 @@ impl Stable {
             Kind::Write | Kind::Fix | Kind::Blocks => {
                 self.apply_runs(record, placed, number, freed);
                 if record.kind != Kind::Blocks {
-                    (self.version, self.unsynced) = (record.version, false);
+                    self.version = record.version;
+                    self.unsynced = false;
                 }
             }
             Kind::MarkUnsynced => self.unsynced = true,
@@ -88,7 +89,9 @@ impl Stable {
                 }
                 *self = Self { record: number, ..Self::default() };
                 if record.kind == Kind::Replace {
-                    (self.exists, self.version, self.unsynced) = (true, record.version, record.runs.is_empty());
+                    self.exists = true;
+                    self.version = record.version;
+                    self.unsynced = record.runs.is_empty();
                     self.apply_runs(record, placed, number, freed);
                 }
             }
@@ -130,7 +133,9 @@ impl Stable {
             super::tests::reach(super::tests::Path::MergeScattered);
         }
         let Some(checksums) = self.checksums.take().filter(|_| self.has_base()) else { return };
-        let (slots, written, mut mappings) = (self.take_base_slots(), std::mem::take(&mut self.written), Vec::new());
+        let slots = self.take_base_slots();
+        let written = std::mem::take(&mut self.written);
+        let mut mappings = Vec::new();
         for (block, (slot, checksum)) in (0..=u8::MAX).zip(slots.iter().zip(*checksums)) {
             if written.contains(block.into()) {
                 mappings.push(BlockMapping { unit: slot.unit, checksum, block, at: slot.at });
@@ -396,18 +401,26 @@ impl Chunk {
 
     /// Returns the chunk's state including pending changes.
     pub(super) fn state(&self) -> ChunkState {
-        let (mut exists, mut version, mut unsynced) = (self.stable.exists, self.stable.version, self.stable.unsynced);
+        let mut exists = self.stable.exists;
+        let mut version = self.stable.version;
+        let mut unsynced = self.stable.unsynced;
         for pending in &self.pending {
             match pending.record.kind {
                 Kind::Write | Kind::Fix | Kind::SetVersion => {
-                    (exists, version, unsynced) = (true, pending.record.version, false);
+                    exists = true;
+                    version = pending.record.version;
+                    unsynced = false;
                 }
                 Kind::MarkUnsynced => (exists, unsynced) = (true, true),
                 Kind::Replace => {
-                    (exists, version, unsynced) = (true, pending.record.version, pending.record.runs.is_empty());
+                    exists = true;
+                    version = pending.record.version;
+                    unsynced = pending.record.runs.is_empty();
                 }
                 Kind::Remove => {
-                    (exists, version, unsynced) = (false, Version::ZERO, false);
+                    exists = false;
+                    version = Version::ZERO;
+                    unsynced = false;
                 }
                 Kind::Blocks | Kind::ReplaceOperations | Kind::DropPg => {}
             }

@@ -101,7 +101,8 @@ impl Store {
             [(offset, data)] => Op::Write { offset: *offset, data: std::mem::take(data) },
             _ => Op::WriteMany { writes },
         };
-        let (sender, ticket) = (self.sender.clone(), work.ticket);
+        let sender = self.sender.clone();
+        let ticket = work.ticket;
         let write = DirectWrite { work: work.clone(), to, is_next: false, is_synced: false };
         self.pipeline.direct.placing.insert(ticket, write);
         let done = move |outcome: Outcome| drop(sender.send(Event::Placed(ticket, outcome.map(drop))));

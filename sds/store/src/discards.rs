@@ -103,7 +103,8 @@ mod tests {
     #[test]
     fn a_disk_spends_half_a_percent_of_its_time_on_discards_however_slow_they_are() {
         for took in [100, 1_300, 28_000, 900_000].map(Duration::from_micros) {
-            let (mut discards, mut busy) = (with(Pace::Disk, (0..200_000).step_by(2)), Duration::ZERO);
+            let mut discards = with(Pace::Disk, (0..200_000).step_by(2));
+            let mut busy = Duration::ZERO;
             for _second in 0..1_000 {
                 while discards.start(1_000).is_some() {
                     discards.finish(took);

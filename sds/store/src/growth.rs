@@ -23,7 +23,8 @@ impl Store {
     }
 
     fn try_grow(&mut self, limit: u64) -> Result<(), OpenError> {
-        let (device, before) = (Arc::clone(&self.databases.device), self.superblock.geometry);
+        let device = Arc::clone(&self.databases.device);
+        let before = self.superblock.geometry;
         device.update_capacity()?;
         before.check_fits(device.capacity())?;
         let Some(geometry) = before.grown(device.capacity().min(limit), device.disk_layout().is_some()) else {

@@ -298,7 +298,8 @@ impl Stats {
     /// Bytes that can still be written when `spare` units are kept back. Holes in packed units count: blocks of layers
     /// above 0 use them directly, and compaction turns them into whole units for new chunks.
     pub fn free_bytes(&self, spare: usize) -> u64 {
-        let (unit, block) = (u64::from(CHUNK_SIZE), u64::from(BLOCK_SIZE));
+        let unit = u64::from(CHUNK_SIZE);
+        let block = u64::from(BLOCK_SIZE);
         (u64::from(self.units_available) * unit + self.blocks_packed * block).saturating_sub(spare as u64 * unit)
     }
 }

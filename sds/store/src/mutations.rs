@@ -156,7 +156,9 @@ impl Store {
         last: Sequence,
     ) -> Result<Ticket, ApplyError> {
         let mut record = Record::new(Kind::ReplaceOperations, pg, ChunkId::default());
-        (record.operations, record.watermark, record.volatility) = (operations, watermark, volatility);
+        record.operations = operations;
+        record.watermark = watermark;
+        record.volatility = volatility;
         record.version.sequence = last;
         self.submit(record, Lane::Replication)
     }
@@ -235,7 +237,8 @@ impl Store {
     pub fn remove_some(&mut self, pg: PgId, limit: usize) -> Result<(), ApplyError> {
         let Some(entry) = self.pgs.get(&pg) else { return Ok(()) };
         // Continue where the last batch ended, because a search from the start passes the chunks of all other PGs.
-        let (from, filter) = (entry.drop_from, ChunkFilter::Pg(pg));
+        let from = entry.drop_from;
+        let filter = ChunkFilter::Pg(pg);
         let mut chunks: Vec<_> = self.summaries(from.., filter).take(limit.min(entry.chunks())).collect();
         if chunks.is_empty() {
             chunks.extend(self.summaries(..from, filter).take(limit));
@@ -360,7 +363,8 @@ impl Store {
         stats.index_bytes = self.resident_bytes();
         stats.cache_bytes = self.chunks.cache.bytes() as u64;
         stats.cache_limit_bytes = self.budget.cache_bytes;
-        (stats.cache_hits, stats.cache_misses) = (self.pager.hits, self.pager.misses);
+        stats.cache_hits = self.pager.hits;
+        stats.cache_misses = self.pager.misses;
         stats.blocking_loads = self.pager.blocking_loads.load(Ordering::Relaxed);
         stats
     }

@@ -36,7 +36,8 @@ impl Operations {
             Kind::ReplaceOperations => {
                 self.entries.clear();
                 self.low_waters.clear();
-                (self.watermark, self.volatility) = (record.watermark, record.volatility);
+                self.watermark = record.watermark;
+                self.volatility = record.volatility;
                 self.highest = highest(self.highest, record.version);
             }
             Kind::Write | Kind::Blocks | Kind::MarkUnsynced | Kind::SetVersion | Kind::Replace | Kind::DropPg => {}
@@ -144,7 +145,9 @@ impl Operations {
             return Err(CodecError::BadTag { what: "placement group row format", value: format.into() });
         }
         let record = reader.get()?;
-        let (watermark, volatility, highest) = (reader.get()?, reader.get()?, reader.get()?);
+        let watermark = reader.get()?;
+        let volatility = reader.get()?;
+        let highest = reader.get()?;
         let mut table = Self { watermark, volatility, highest, ..Self::default() };
         for operation in reader.list::<Operation>(MAX_OPERATIONS)? {
             table.entries.insert((operation.client, operation.id), (operation.version, operation.chunk));
@@ -213,7 +216,10 @@ impl Pg {
     pub(super) fn clear_chunks(&mut self) {
         let floor =
             self.visible.highest.sequence.0.checked_sub(recent_limits().1 as u64).map(Sequence).max(self.settled());
-        (self.recent, self.floor, self.unsynced, self.chunks) = (BTreeSet::new(), floor, BTreeSet::new(), 0);
+        self.recent = BTreeSet::new();
+        self.floor = floor;
+        self.unsynced = BTreeSet::new();
+        self.chunks = 0;
     }
 
     /// Updates the PG's lists of chunks when a chunk's visible state changes.

@@ -51,7 +51,9 @@ impl PoolPgCount {
 
     /// Returns the new PGs that split off `pg` when the count grew from `from`, excluding `pg` itself.
     pub fn children(&self, pg: PgId, from: u32) -> impl Iterator<Item = PgId> + use<> {
-        let (pool, to, parent) = (self.pool, self.pg_count, owner_pg(pg).index.0);
+        let pool = self.pool;
+        let to = self.pg_count;
+        let parent = owner_pg(pg).index.0;
         let others = (1..).map_while(move |step: u32| from.checked_mul(step)?.checked_add(parent));
         let others = others.take_while(move |index| *index < to);
         others.filter(move |_| pg.pool == pool && parent < from).map(move |index| sibling_pg(pg, index))

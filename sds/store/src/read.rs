@@ -139,11 +139,13 @@ impl Store {
         let checksums = sources.iter().map(BlockSource::checksum).collect();
         let version = entry.state().version();
         let on_disk = |source: &BlockSource| matches!(source, BlockSource::Disk { .. });
-        let (first, last) = (sources.iter().position(on_disk), sources.iter().rposition(on_disk));
+        let first = sources.iter().position(on_disk);
+        let last = sources.iter().rposition(on_disk);
         let (Some(first), Some(last), Some(unit)) = (first, last, entry.visible().unit) else {
             return ready(Ok(ReadData { data: assemble(&sources), checksums, version }));
         };
-        let (failed, bit) = (&self.readers.failed, failure_bit(unit));
+        let failed = &self.readers.failed;
+        let bit = failure_bit(unit);
         if failed.load(Ordering::Relaxed) & bit != 0 && !sources[first..last].iter().all(on_disk) {
             return self.read_scattered(chunk, range);
         }
@@ -264,7 +266,8 @@ impl ReadJob {
         let data = if count == self.sources.len() {
             buffer.freeze()
         } else {
-            let (before, after) = (&self.sources[..self.first], &self.sources[self.first + count..]);
+            let before = &self.sources[..self.first];
+            let after = &self.sources[self.first + count..];
             Bytes::from([&assemble(before)[..], &buffer, &assemble(after)].concat())
         };
         Ok(ReadData { data, checksums: self.checksums, version: self.version })
@@ -279,7 +282,8 @@ mod tests {
     fn pins_of_completed_reads_are_pruned() {
         let reader =
             || Arc::new(ReadPin { blocks: BlockSet::EMPTY, awaited: Arc::default(), sender: Store::events().0 });
-        let (mut readers, running) = (ReadPins::default(), reader());
+        let mut readers = ReadPins::default();
+        let running = reader();
         readers.add(UnitId(0), &running);
         (1..10_000).for_each(|unit| readers.add(UnitId(unit), &reader()));
         assert!(readers.of_unit.len() <= 2 + UNPRUNED_UNITS, "{} units", readers.of_unit.len());

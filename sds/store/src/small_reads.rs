@@ -199,7 +199,8 @@ impl Store {
 
 /// Returns the unit and the checksums of `range`, if the chunk is plain and all these blocks are current on the disk.
 fn on_disk(chunk: &Chunk, range: BlockRange) -> Option<(UnitId, BlockSums)> {
-    let (stable, blocks) = (&chunk.stable, range.blocks());
+    let stable = &chunk.stable;
+    let blocks = range.blocks();
     let is_current = chunk.pending.is_empty()
         && stable.layers.is_none()
         && blocks.clone().all(|block| stable.written.contains(block))

@@ -509,8 +509,11 @@ fn replay(
     DeviceRow { tail, splits, .. }: DeviceRow,
     config: &StoreConfig,
 ) -> Result<Recovered, OpenError> {
-    let (device, meta, metadata_units) = (databases.device.as_ref(), databases.rows(), databases.units());
-    let (budget, may_give_up) = (config.memory, config.if_incomplete != IfIncomplete::Refuse);
+    let device = databases.device.as_ref();
+    let meta = databases.rows();
+    let metadata_units = databases.units();
+    let budget = config.memory;
+    let may_give_up = config.if_incomplete != IfIncomplete::Refuse;
     let may_lose_end = config.if_incomplete == IfIncomplete::AcceptStale || !may_have_data(superblock, config);
     let meta = meta.as_ref();
     Recovery { device, meta, superblock, tail, splits, budget, metadata_units, may_give_up, may_lose_end }.run()

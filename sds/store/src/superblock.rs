@@ -260,7 +260,8 @@ impl Superblock {
         copy[CRC_AT..CRC_AT + 4].fill(0);
         let fields = |error: CodecError| OpenError::Damaged { reason: error.to_string() };
         let mut reader = Reader::new(&block[MAGIC.len()..]);
-        let (format, crc): (u32, u32) = (reader.get().map_err(fields)?, reader.get().map_err(fields)?);
+        let format: u32 = reader.get().map_err(fields)?;
+        let crc: u32 = reader.get().map_err(fields)?;
         if crc != crc32c::crc32c(&copy) {
             return Err(OpenError::Damaged { reason: format!("the copy at offset {address} has a wrong checksum") });
         }
@@ -314,7 +315,8 @@ impl Superblock {
     /// Reads both superblock copies and returns the newest valid one. Copy 1 is at the start of the data file if there
     /// are two files; otherwise copy 0 gives its offset.
     pub(super) fn read(device: &dyn Device) -> Result<Self, OpenError> {
-        let (capacity, front_bytes) = (device.capacity(), device.data_file_offset());
+        let capacity = device.capacity();
+        let front_bytes = device.data_file_offset();
         if capacity < 2 * UNIT {
             return Err(OpenError::TooSmall { bytes: capacity, needed: 2 * UNIT });
         }

@@ -54,7 +54,8 @@ impl BlockRange {
         if !offset.is_multiple_of(BLOCK_SIZE) || !length.is_multiple_of(BLOCK_SIZE) {
             return None;
         }
-        let (first, count) = (offset / BLOCK_SIZE, length / BLOCK_SIZE);
+        let first = offset / BLOCK_SIZE;
+        let count = length / BLOCK_SIZE;
         if first >= BLOCKS_PER_CHUNK || count > BLOCKS_PER_CHUNK {
             return None;
         }

@@ -27,7 +27,8 @@ impl UnitSet {
 
     /// Removes a unit. Returns whether the set had it.
     pub(super) fn remove(&mut self, unit: UnitId) -> bool {
-        let ((word, bit), had) = (locate(unit), self.contains(unit));
+        let (word, bit) = locate(unit);
+        let had = self.contains(unit);
         if had {
             self.words[word] &= !bit;
             self.len -= 1;

@@ -221,7 +221,8 @@ impl Store {
         self.pager.has_missed = false;
         self.poll_ring(context);
         loop {
-            let (groups, mut has_events) = (self.pipeline.groups, false);
+            let groups = self.pipeline.groups;
+            let mut has_events = false;
             while let Ok(event) = self.events.try_recv() {
                 self.on_event(event);
                 has_events = true;
@@ -378,7 +379,8 @@ impl Store {
             if (must_be_alone && !is_next()) || (work.record.large_run().is_some() && self.pipeline.direct.is_full()) {
                 return;
             }
-            let (bytes, keep) = (work.ring_bytes, work.keep_bytes(self.ring.usable()));
+            let bytes = work.ring_bytes;
+            let keep = work.keep_bytes(self.ring.usable());
             if self.has_too_many_unsaved_rows() || !self.ring.reserve(bytes, keep) {
                 return self.checkpoint.request();
             }
@@ -395,13 +397,16 @@ impl Store {
         if self.pipeline.in_flight.is_some() || self.pipeline.journal.is_empty() {
             return;
         }
-        let (mut works, mut bytes, mut reserved) = (Vec::new(), HEADER_BYTES, 0);
+        let mut works = Vec::new();
+        let mut bytes = HEADER_BYTES;
+        let mut reserved = 0;
         while let Some((work, placed)) = self.pipeline.journal.front() {
             let size = work.record.encoded_bytes(placed.is_some());
             if bytes + size > MAX_GROUP_BYTES {
                 break;
             }
-            (bytes, reserved) = (bytes + size, reserved + work.ring_bytes);
+            bytes += size;
+            reserved += work.ring_bytes;
             works.extend(self.pipeline.journal.pop_front());
         }
         let mut buffer = AlignedBuffer::with_capacity(bytes);
@@ -461,7 +466,8 @@ impl Store {
 
     fn stabilize_chunk(&mut self, work: &Work, placed: Option<UnitId>, number: u64, at: Position) {
         let id = work.record.chunk;
-        let (mut freed, mut is_overwrite) = (Vec::new(), false);
+        let mut freed = Vec::new();
+        let mut is_overwrite = false;
         self.chunks.change(id, |chunk| {
             let blocks = chunk.stable.blocks_if_only_written(&work.record);
             let first = chunk.apply_oldest(placed, number, &mut freed);

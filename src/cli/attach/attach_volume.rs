@@ -316,7 +316,8 @@ impl Attach<'_> {
         }
         // Never forced: a concurrent command on this host may have returned the same device to its user.
         let request = DetachRequest { volume: attachment.volume.clone(), ..Default::default() };
-        let (what, deadline) = (format!("detach {} again", attachment.path), Instant::now() + UDEV_PROBE_TIMEOUT);
+        let what = format!("detach {} again", attachment.path);
+        let deadline = Instant::now() + UDEV_PROBE_TIMEOUT;
         while let Err(refusal) = self.service.detach(&what, &request).await {
             if Instant::now() >= deadline {
                 eprintln!("warning: {refusal}");

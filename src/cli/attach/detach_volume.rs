@@ -79,7 +79,8 @@ fn is_of_selected_cluster(env: &CommandEnv, volume: &str) -> bool {
 async fn remove_mapping(session: &Session, (client, name): (&HostClient, &str), volume_id: u64) -> Result<(), Failure> {
     // Fails early if no MDM answers. Otherwise the whole timeout applies: nothing else would remove the mapping.
     host_client::for_optional_step(session).await?;
-    let (what, fresh) = ("unmap it", Freshness::Linearizable);
+    let what = "unmap it";
+    let fresh = Freshness::Linearizable;
     let failure = match client.find_record(session, what, name).await {
         Ok(sdc) => return unmap(session, volume_id, sdc.id).await,
         Err(failure) if failure.exit() == Exit::NotFound => failure,

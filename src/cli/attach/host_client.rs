@@ -89,7 +89,8 @@ pub(super) async fn choose_running(
     let is_wanted = |client: &&HostClient| sdc.is_none() || client.name.is_none() || client.name.as_deref() == sdc;
     let wanted: Vec<_> = clients.iter().filter(is_wanted).collect();
     let answers = futures::future::join_all(wanted.iter().map(|client| client.ask(volume, timeout))).await;
-    let (mut running, mut first_error) = (Vec::new(), None);
+    let mut running = Vec::new();
+    let mut first_error = None;
     for (client, answer) in wanted.into_iter().zip(answers) {
         match answer {
             Ok(answer) => running.push(answer),
@@ -141,7 +142,8 @@ impl HostClient {
 
     /// Asks the client who it is and whether the volume is mapped to it.
     pub(super) async fn ask(&self, volume: &str, timeout: Duration) -> io::Result<RunningClient> {
-        let (dir, volume) = (self.dir.clone(), volume.to_owned());
+        let dir = self.dir.clone();
+        let volume = volume.to_owned();
         let deadline = Instant::now() + timeout;
         let asking = tokio::task::spawn_blocking(move || -> io::Result<[AttachSocketReply; 2]> {
             loop {

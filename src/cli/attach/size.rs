@@ -45,7 +45,8 @@ impl<'a> SizeWait<'a> {
             let is_it = |it: &Attachment| it.path == attachment.path && is_behind(it);
             while let Some(behind) = self.service.list(self.what).await?.into_iter().find(is_it) {
                 if Instant::now() >= deadline {
-                    let (waited, size) = (format_duration(session.timeout()), format_size(behind.size_bytes));
+                    let waited = format_duration(session.timeout());
+                    let size = format_size(behind.size_bytes);
                     let why = format!("{}: it is resized, but after {waited} {} has {size}", self.what, behind.path);
                     return Err(Failure::new(Exit::TimedOut, why).remedy("see `pflex volume attachments`"));
                 }

@@ -94,8 +94,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Delete { name, confirm: args } => {
             let found = rows(&session, fresh).await?.into_iter().filter(|key| key.name == name);
             expect_one(found.collect(), "key", &name)?;
-            let (what, request) =
-                (format!("delete API key {name}"), DeleteKeyRequest { request: None, name: name.clone() });
+            let what = format!("delete API key {name}");
+            let request = DeleteKeyRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_key(request));
             if run_confirmed(&session, args, &format!("remove API key {name}"), &name, delete).await?.is_some() {
                 eprintln!("API key {name} is deleted");

@@ -99,7 +99,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let request = ListBadTokensRequest { stale: fresh.is_stale() };
                 let reply = mdm_read!(session, "list refused IO tokens", fresh, RefusedTokens.list(request))?;
-                let (sdcs, sds) = (Names::sdcs(&session, fresh).await?, Names::sds(&session, fresh).await?);
+                let sdcs = Names::sdcs(&session, fresh).await?;
+                let sds = Names::sds(&session, fresh).await?;
                 let rows = reply.rows.iter().map(|row| refused_record(row, &sdcs, &sds, reply.log_time_ms));
                 Ok(Document::List("sources of refused IO tokens", rows.collect()))
             })

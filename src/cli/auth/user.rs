@@ -166,8 +166,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Delete { name, confirm: args } => {
             fetch_document(&session, fresh, &name).await?;
             warn_of_keys(&session, &name, UserChange::End).await?;
-            let (what, action) =
-                (format!("delete user {name}"), format!("remove user {name}, with logins and API keys"));
+            let what = format!("delete user {name}");
+            let action = format!("remove user {name}, with logins and API keys");
             let request = DeleteUserRequest { request: None, name: name.clone() };
             let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_user(request));
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {

@@ -77,7 +77,8 @@ impl ClaimChoice {
     /// Names the claims for which `taken` may be the wrong one of `backups`, which are sorted newest first.
     pub(super) fn warnings(&self, taken: &Backup, backups: &[Backup]) -> Vec<String> {
         let present: BTreeSet<Claim> = self.claims(taken).map(|(claim, _)| claim).collect();
-        let (mut named, mut warnings) = (BTreeSet::new(), Vec::new());
+        let mut named = BTreeSet::new();
+        let mut warnings = Vec::new();
         for backup in backups {
             for (claim, _) in self.claims(backup) {
                 let is = match (present.contains(&claim), backup.cluster_id == taken.cluster_id) {
@@ -153,7 +154,8 @@ mod tests {
         let refusal = choice.check_unambiguous(&backups[0], &backups).unwrap_err().to_string();
         assert!(refusal.contains("(backup b)") && refusal.contains("(backup e)"), "{refusal}");
 
-        (backups[0].volumes[0].project, choice.project) = ("prod".into(), Some("prod".into()));
+        backups[0].volumes[0].project = "prod".into();
+        choice.project = Some("prod".into());
         assert!(choice.check_unambiguous(&backups[0], &backups).is_ok());
         assert!(choice.admits(&backups[0]) && !choice.admits(&backups[3]));
     }

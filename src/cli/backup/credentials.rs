@@ -60,10 +60,13 @@ fn json_profiles<'a>(name: &'a str, json: &'a Value) -> BTreeMap<&'a str, Entrie
 
 /// Lines outside a section belong to the profile `default`.
 fn profiles(text: &str) -> BTreeMap<&str, Entries<'_>> {
-    let (mut profiles, mut current, mut columns) = (BTreeMap::<_, Entries<'_>>::new(), "default", None);
+    let mut profiles = BTreeMap::<_, Entries<'_>>::new();
+    let mut current = "default";
+    let mut columns = None;
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with(['#', ';'])) {
-        let (entries, cells) = (profiles.entry(current).or_default(), line.split([',', ';', '\t']).map(bare));
+        let entries = profiles.entry(current).or_default();
+        let cells = line.split([',', ';', '\t']).map(bare);
         if let Some(names) = columns.clone() {
             entries.extend(std::iter::zip(names, cells));
         } else if cells.clone().any(|cell| is_one_of(cell, &KEY_ID)) {

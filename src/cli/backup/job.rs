@@ -73,8 +73,10 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 /// Prints a job, with `wait` after it has ended. A job that ended without success is an error.
 pub(super) async fn report(env: &CommandEnv, mut job: BackupJob, wait: bool) -> Result<(), Failure> {
-    let (id, verb) = (job.id, kind_name(job.kind()));
-    let (what, follow) = (format!("{verb} job {id}"), format!("backup job show {id} --wait"));
+    let id = job.id;
+    let verb = kind_name(job.kind());
+    let what = format!("{verb} job {id}");
+    let follow = format!("backup job show {id} --wait");
     if wait {
         let session = env.session()?;
         let poll = async || {

@@ -16,7 +16,8 @@ pub(super) fn choose<'a>(
     let is_future = |backup: &Backup| backup.taken_at_ms > now_ms + CLOCK_TOLERANCE_MS;
     // The worker's clock stands in for an MDM's that was ahead.
     let time = |it: &Backup| if is_future(it) { it.taken_at_ms.min(it.finished_at_ms) } else { it.taken_at_ms };
-    let (mut newest, mut clusters) = (Vec::from_iter(candidates), BTreeSet::new());
+    let mut newest = Vec::from_iter(candidates);
+    let mut clusters = BTreeSet::new();
     newest.sort_by_key(|&backup| Reverse((time(backup), &backup.id)));
     newest.retain(|&backup| clusters.insert(&backup.cluster_id));
     let is_own = |backup: &Backup| Some(&backup.cluster_id[..]) == own;

@@ -204,7 +204,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Restore(args) => restore(env, args).await,
         Verb::Delete { backup, target, confirm, wait } => {
-            let (session, found) = (target_session(env)?, Catalog::of_cluster(env, &target)?.find(&backup).await?);
+            let session = target_session(env)?;
+            let found = Catalog::of_cluster(env, &target)?.find(&backup).await?;
             let what = format!("delete backup {}", found.id);
             let action = format!("{what} ({})", catalog::summary(&found));
             let request = BackupReference { request: None, target: target.target, backup: found.id.clone() };
@@ -286,7 +287,9 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
             return Err(Failure::new(Exit::Usage, format!("--as names volume {old} twice")));
         }
     }
-    let (session, target, what) = (target_session(env)?, choice.target, format!("restore backup {id}"));
+    let session = target_session(env)?;
+    let target = choice.target;
+    let what = format!("restore backup {id}");
     if may_rename {
         free_names::avoid_reserved(&session, &mut names).await?;
     }

@@ -188,14 +188,16 @@ mod tests {
 
     #[test]
     fn an_encrypted_volume_needs_its_key_and_becomes_a_sparse_plain_image() {
-        let (right, wrong) = (key_file("1"), key_file("2"));
+        let right = key_file("1");
+        let wrong = key_file("2");
         let wrapped_key = KeyRing::load(right.path()).unwrap().first().unwrap().new_volume_key().unwrap();
         let volume = BackupVolume { wrapped_key, ..BackupVolume::default() };
         assert_eq!(cipher_of("", &volume, None).unwrap_err().exit(), Exit::Usage);
         assert_eq!(cipher_of("", &volume, Some(wrong.path())).unwrap_err().exit(), Exit::Conflict);
 
         let cipher = cipher_of("", &volume, Some(right.path())).unwrap().unwrap();
-        let (offset, mut plain) = (1 << 30, vec![0; 1 << 20]);
+        let offset = 1 << 30;
+        let mut plain = vec![0; 1 << 20];
         plain.last_chunk_mut::<3>().unwrap().copy_from_slice(b"end");
         let stored = cipher.encrypt(ByteOffset(offset), plain.clone().into()).unwrap();
         let image = Image { file: tempfile::tempfile().unwrap(), cipher: Some(cipher) };

@@ -92,7 +92,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Set { schedule, target: TargetChoice { target }, every, keep } => {
             let what = format!("set backup schedule {schedule}");
             let old = matching(&session, &schedule, &target).await?.into_iter().next().unwrap_or_default();
-            let (every_minutes, keep) = (every.unwrap_or(old.every_minutes), Some(keep.apply_to(old.keep)));
+            let every_minutes = every.unwrap_or(old.every_minutes);
+            let keep = Some(keep.apply_to(old.keep));
             let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep };
             env.print(&Document::One(record(&mdm_write!(session, &what, Backups.set_schedule(request))?)))
         }
@@ -152,7 +153,8 @@ mod tests {
 
     #[test]
     fn a_new_rule_keeps_the_others_and_the_default_applies_only_without_any() {
-        let (daily, none) = (RetentionArgs { daily: Some(3), ..Default::default() }, RetentionArgs::default());
+        let daily = RetentionArgs { daily: Some(3), ..Default::default() };
+        let none = RetentionArgs::default();
         let monthly = BackupRetention { monthly: 12, ..Default::default() };
         assert_eq!(daily.apply_to(Some(monthly)), BackupRetention { daily: 3, ..monthly });
         assert_eq!(daily.apply_to(None), BackupRetention { daily: 3, ..Default::default() });

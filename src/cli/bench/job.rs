@@ -54,7 +54,9 @@ impl Job {
         let blocks = disks[0].size / MIB * MIB / self.block_size;
         let mut data = vec![0_u8; if self.nbd_command == WRITE { self.block_size as usize } else { 0 }];
         rand::fill(&mut data[..]);
-        let (histogram, sent, started) = (Histogram::default(), Cell::new(0_u64), Instant::now());
+        let histogram = Histogram::default();
+        let sent = Cell::new(0_u64);
+        let started = Instant::now();
         let next_offset = || {
             let index = sent.replace(sent.get() + 1);
             let is_due = match limit {
@@ -65,7 +67,9 @@ impl Job {
             let block = if self.is_random { rand::random_range(0..blocks) } else { index % blocks };
             is_due.then_some(block * self.block_size)
         };
-        let (data, histogram, next_offset) = (data.as_slice(), &histogram, &next_offset);
+        let data = data.as_slice();
+        let histogram = &histogram;
+        let next_offset = &next_offset;
         let workers = disks.iter_mut().take(self.depth).map(|disk| async move {
             while let Some(offset) = next_offset() {
                 let sent_at = Instant::now();

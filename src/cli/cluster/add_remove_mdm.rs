@@ -101,7 +101,8 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
         return Err(Failure::new(Exit::NotFound, format!("{}: no such MDM is in the cluster", change.description()))
             .remedy("list the MDMs with `pflex mdm list`"));
     }
-    let (name, left) = (format!("mdm{}", remove.id), status.members.len() - 1);
+    let name = format!("mdm{}", remove.id);
+    let left = status.members.len() - 1;
     let is_voter = status.members.iter().any(|member| member.id == remove.id && member.role != "learner");
     let loses_vote = is_voter && (remove.shrink || status.next_voter == 0);
     let vote = if loses_vote { ", with no spare taking its vote," } else { "" };

@@ -93,7 +93,8 @@ async fn has_no_users(session: &Session) -> Result<bool, Failure> {
 
 /// Creates the first administrator, prints its password once, and logs in as it.
 async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), Failure> {
-    let (name, password) = (FIRST_USER.to_owned(), init_secure_cluster::generate_password());
+    let name = FIRST_USER.to_owned();
+    let password = init_secure_cluster::generate_password();
     let create = CreateUserRequest {
         request: None,
         name: name.clone(),

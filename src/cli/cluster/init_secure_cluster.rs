@@ -120,7 +120,8 @@ pub(super) fn single_member_config(cluster: ClusterId, address: &str, dir: &Path
             Failure::new(Exit::Usage, format!("--address {address}: {error}")).remedy("give a host, without a port")
         })
     };
-    let (api, raft) = (endpoint(MDM_API_PORT)?, endpoint(MDM_RAFT_PORT)?);
+    let api = endpoint(MDM_API_PORT)?;
+    let raft = endpoint(MDM_RAFT_PORT)?;
     if api.is_wildcard() {
         let why = format!("{address} is a wildcard address; give an address that other hosts can reach");
         return Err(Failure::new(Exit::Usage, why));

@@ -137,7 +137,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             .await
         }
         Verb::Delete { id, confirm: args } => {
-            let (what, request) = (format!("delete join token {id}"), DeleteJoinTokenRequest { request: None, id });
+            let what = format!("delete join token {id}");
+            let request = DeleteJoinTokenRequest { request: None, id };
             let delete = async |session: &Session| mdm_write!(session, &what, Joining.delete_token(request));
             if run_confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete)
                 .await?
@@ -157,10 +158,12 @@ async fn rows(session: &Session, fresh: Freshness) -> Result<Vec<JoinTokenRow>, 
 
 /// `pflex cluster certify`: issues certificates to an existing process by joining again under its name.
 pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &CommandEnv) -> Result<(), Failure> {
-    let (session, what) = (env.session()?, format!("issue TLS certificates to {name}"));
+    let session = env.session()?;
+    let what = format!("issue TLS certificates to {name}");
     let certificates = Certificates::at(dir.to_owned());
     let public_key = certificates.load_or_create_key()?.public_key_raw().to_vec();
-    let (kind, name) = (role.kind().into(), name.to_owned());
+    let kind = role.kind().into();
+    let name = name.to_owned();
     // The process must exist, so that a typo does not add a new one. Consoles are not in the topology.
     let request = TopologyRequest { stale: false };
     let topology = mdm_read!(session, &what, Freshness::Linearizable, Discovery.topology(request))?.components;
@@ -176,7 +179,8 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
     };
     let token = mdm_write!(session, &what, Joining.create_token(request))?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
-    let (token, hosts) = (token.secret.to_string(), certificates.hosts());
+    let token = token.secret.to_string();
+    let hosts = certificates.hosts();
     let request = JoinRequest { token, kind, public_key, hosts, ..JoinRequest::default() };
     let reply = mdm_read!(session, &what, Freshness::Linearizable, Joining.join(request))?;
     certificates.write(&reply.certificates.unwrap_or_default())?;

@@ -32,7 +32,8 @@ pub(super) struct MdmFile {
 impl MdmFile {
     pub(super) fn load(path: &Path) -> Result<Self, Failure> {
         let settings = Settings::read("mdm", path)?;
-        let (file, tls) = (settings.parse::<MdmConfigFile>()?, settings.tls_dir().map(Path::to_owned));
+        let file = settings.parse::<MdmConfigFile>()?;
+        let tls = settings.tls_dir().map(Path::to_owned);
         Self::new(path, file, tls)
     }
 

@@ -147,7 +147,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             add_remove_mdm::run(env, MembershipChange::Replace(request), dry_run).await
         }
         Verb::TransferLeader(TransferLeader { to }) => {
-            let (what, request) = ("transfer the MDM leadership", TransferLeaderRequest { to: to.unwrap_or(0) });
+            let what = "transfer the MDM leadership";
+            let request = TransferLeaderRequest { to: to.unwrap_or(0) };
             let reply = mdm_read!(session, what, Freshness::Linearizable, Cluster.transfer_leader(request))?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
             env.print(&Document::One(record.column("term", "TERM", reply.term)))
@@ -162,7 +163,8 @@ pub(super) fn parse_id(text: &str) -> Result<u64, String> {
 }
 
 fn record(member: &ClusterMember, is_leaders_view: bool) -> Record {
-    let (name, addresses) = (format!("mdm{}", member.id), member.addresses.clone().unwrap_or_default());
+    let name = format!("mdm{}", member.id);
+    let addresses = member.addresses.clone().unwrap_or_default();
     // The leader knows nothing of the log of a member that it has never heard.
     let has_lag = is_leaders_view && (member.state == "up" || member.last_contact_ms.is_some());
     Record::new(&name)

@@ -68,7 +68,9 @@ struct Finding {
 }
 
 pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
-    let (session, fresh, started) = (env.session()?, Freshness::Linearizable, Instant::now());
+    let session = env.session()?;
+    let fresh = Freshness::Linearizable;
+    let started = Instant::now();
     // With `--wait`, keep retrying: a cluster with one MDM has no leader while that MDM restarts.
     let session = if args.wait { session.with_timeout(env.options.timeout.unwrap_or(LONG_TIMEOUT)) } else { session };
     let to = args.to.unwrap_or_else(this_release);
@@ -140,7 +142,8 @@ fn check_versions(status: &ClusterStatus) -> (CheckOutcome, String) {
 }
 
 fn check_formats(status: &ClusterStatus, to: &Release) -> (CheckOutcome, String) {
-    let (used, Release { name, command_version }) = (status.command_version_used, to);
+    let used = status.command_version_used;
+    let Release { name, command_version } = to;
     if used > *command_version {
         let mut why =
             format!("the cluster has used features of format {used}, and {name} reads up to {command_version}");

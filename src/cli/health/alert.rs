@@ -212,7 +212,8 @@ fn print_result(answer: &Json) {
 
 /// Tests each configured notification channel. Fails if a test fails or no channel is configured.
 async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
-    let (mut was_sent, mut failed) = (false, None);
+    let mut was_sent = false;
+    let mut failed = None;
     for (what, path) in [("test the webhook", "alerts/test"), ("test e-mail", "alerts/test-email")] {
         match console.post(what, path, &json!({})).await {
             Ok(reply) => {

@@ -43,7 +43,8 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 fn record(link: &Link) -> Record {
-    let (loss, rtt) = (link.loss_percent(), link.rtt_us.map(|us| Value::from(us).labelled(format_us(us.into()))));
+    let loss = link.loss_percent();
+    let rtt = link.rtt_us.map(|us| Value::from(us).labelled(format_us(us.into())));
     let end = |object: &String| Value::from(object).labelled(without_repeated_kind(object));
     Record::new(format!("{} to {}", link.from, link.to))
         .column("from", "FROM", end(&link.from))

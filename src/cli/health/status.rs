@@ -250,8 +250,11 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     let maintained = server_names(servers.iter().filter(|server| server.maintenance_since_ms.is_some()));
     let prepares = |server: &&Sds| server.maintenance_since_ms.is_none() && server.protected_since_ms.is_some();
     let prepared = list("entering maintenance", &server_names(servers.iter().filter(prepares)));
-    let (all, down, suspect_names) = (servers.len(), list("down", &down), list("suspect", &suspect_names));
-    let (maintained, never_started) = (list("in maintenance", &maintained), list("never seen", &never_started));
+    let all = servers.len();
+    let down = list("down", &down);
+    let suspect_names = list("suspect", &suspect_names);
+    let maintained = list("in maintenance", &maintained);
+    let never_started = list("never seen", &never_started);
     // Capacity without servers means a project's credential, which sees none.
     if all > 0 || status.capacity_bytes == 0 {
         line("servers", format!("{alive} of {all} active{down}{never_started}{suspect_names}{prepared}{maintained}"));
@@ -301,7 +304,8 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
 
 /// Summarizes the running and waiting rebuilds, if there are any.
 fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
-    let (running, waiting) = (status.rebuilds_running, status.rebuilds_waiting);
+    let running = status.rebuilds_running;
+    let waiting = status.rebuilds_waiting;
     let jobs = |n: u32| if n == 1 { "1 job".to_owned() } else { format!("{n} jobs") };
     let who = match (running, waiting) {
         (0, 0) => return None,
@@ -309,7 +313,8 @@ fn rebuild_summary(status: &ClusterStatus) -> Option<String> {
         (0, waiting) => format!("{} waiting", jobs(waiting)),
         (running, waiting) => format!("{} running, {waiting} waiting", jobs(running)),
     };
-    let (left, done) = (status.rebuild_groups_left, status.rebuild_groups_done);
+    let left = status.rebuild_groups_left;
+    let done = status.rebuild_groups_done;
     Some(format!("{who}; {done} of {} PGs done (`pflex rebuild list`)", left + done))
 }
 
@@ -528,8 +533,10 @@ mod tests {
     fn the_rebuild_line_appears_only_during_a_rebuild() {
         let mut status = status();
         assert!(!render_status(&status, &[], &[], false).contains("rebuild"));
-        (status.rebuilds_running, status.rebuilds_waiting) = (1, 0);
-        (status.rebuild_groups_left, status.rebuild_groups_done) = (40, 24);
+        status.rebuilds_running = 1;
+        status.rebuilds_waiting = 0;
+        status.rebuild_groups_left = 40;
+        status.rebuild_groups_done = 24;
         let shown = render_status(&status, &[], &[], false);
         assert!(shown.contains("rebuild:   1 job running; 24 of 64 PGs done"), "{shown}");
         status.rebuilds_waiting = 2;

@@ -36,7 +36,8 @@ pub(super) struct Transfers {
 
 impl Transfers {
     pub(super) async fn fetch(session: &Session, fresh: Freshness) -> Self {
-        let (what, all_jobs) = ("show the status", ListBackupJobsRequest { stale: fresh.is_stale(), job_id: 0 });
+        let what = "show the status";
+        let all_jobs = ListBackupJobsRequest { stale: fresh.is_stale(), job_id: 0 };
         let (replications, jobs, newest) = tokio::join!(
             optional(fresh, async { mdm_read!(session, what, fresh, Replications.list(list_all(fresh))) }),
             optional(fresh, async { mdm_read!(session, what, fresh, Backups.list_jobs(all_jobs)) }),
@@ -55,7 +56,8 @@ impl Transfers {
         replications.sort_by_key(|it| (it.state() == ReplicationState::Replicating, std::cmp::Reverse(it.lag_ms)));
         let mut lines = first_lines("replication:", replications.into_iter().map(replication_line), "replication list");
         if let Some(newest) = self.newest_backup() {
-            let (age, NewestBackup { volume, target, .. }) = (format_age(newest.age_ms), newest);
+            let age = format_age(newest.age_ms);
+            let NewestBackup { volume, target, .. } = newest;
             lines.push(("backup:", format!("the newest is {age} old ({volume} in {target})")));
         }
         lines.extend(first_lines("job:", self.unfinished_jobs.iter().flatten().map(job_line), "backup job list"));
@@ -96,7 +98,8 @@ pub(super) fn first_lines(
 
 fn replication_line(it: &Replication) -> String {
     let lag = it.lag_ms.map(|lag| format!(", lag {} (RPO {})", format_age(lag), format_age(it.rpo_ms)));
-    let (role, state) = (role_name(it.role()), state_name(it.state()));
+    let role = role_name(it.role());
+    let state = state_name(it.state());
     format!("{}: {role}, peer {}, {state}{}", it.name, it.peer, lag.unwrap_or_default())
 }
 

@@ -57,7 +57,8 @@ fn fetch_candidates(kind: NameKind) -> Vec<String> {
 }
 
 async fn names(session: &Session, kind: NameKind) -> Result<Vec<String>, Failure> {
-    let (what, request) = ("complete", list_all(STALE));
+    let what = "complete";
+    let request = list_all(STALE);
     Ok(match kind {
         NameKind::Domains => {
             let rows = mdm_read!(session, what, STALE, Admin.list_domains(request))?.domains;

@@ -28,7 +28,9 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
 /// Joins clap's error and tips into one line. Of the usage paragraph, only the command path is kept, for the `--help`
 /// hint.
 fn line(rendered: &str) -> String {
-    let (mut message, mut tips, mut path) = (Vec::new(), Vec::new(), "pflex".to_owned());
+    let mut message = Vec::new();
+    let mut tips = Vec::new();
+    let mut path = "pflex".to_owned();
     for paragraph in rendered.split("\n\n") {
         let text = one_line(paragraph);
         if let Some(usage) = text.strip_prefix("Usage: ") {

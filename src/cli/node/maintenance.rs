@@ -87,7 +87,8 @@ pub(super) async fn poll(
     limit: Duration,
     step: impl AsyncFn() -> Result<Option<String>, Failure>,
 ) -> Result<(), Failure> {
-    let (started, mut shown) = (Instant::now(), None::<Instant>);
+    let started = Instant::now();
+    let mut shown = None::<Instant>;
     while let Some(obstacle) = step().await? {
         if started.elapsed() >= limit {
             return Err(Failure::new(

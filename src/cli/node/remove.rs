@@ -104,7 +104,8 @@ pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: C
 
 /// Removes one daemon, and says so.
 async fn step(session: &Session, daemon: &NodeDaemon) -> Result<String, Failure> {
-    let (name, label) = (daemon.name.clone(), format!("{} {}", daemon.kind_word(), daemon.name));
+    let name = daemon.name.clone();
+    let label = format!("{} {}", daemon.kind_word(), daemon.name);
     let what = format!("remove {label}");
     match daemon.kind() {
         ComponentKind::Sds => {

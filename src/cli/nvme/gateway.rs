@@ -57,7 +57,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
     match verb {
         Verb::Enable { client, address, discovery_port } => {
             let what = format!("enable gateway {client}");
-            let (address, discovery_port) = (address.unwrap_or_default(), discovery_port.into());
+            let address = address.unwrap_or_default();
+            let discovery_port = discovery_port.into();
             let request = EnableGatewayRequest { request: None, client, address, discovery_port };
             env.print(&Document::One(record(&mdm_write!(session, &what, Hosts.enable_gateway(request))?)))
         }

@@ -131,8 +131,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
     match verb {
         Verb::Create(args) => env.print(&Document::One(record(&create(args, &session).await?))),
         Verb::ConnectCommand { name } => {
-            let (what, request) =
-                (format!("get the connect command of host {name}"), GetHostConnectionRequest { name });
+            let what = format!("get the connect command of host {name}");
+            let request = GetHostConnectionRequest { name };
             print_connection(env, &mdm_read!(session, &what, FRESH, Hosts.get_connection(request))?)
         }
         Verb::Policy(args) => policy::run(args, env, &session).await,
@@ -163,7 +163,9 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
 async fn create(args: CreateArgs, session: &Session) -> Result<NvmeHost, Failure> {
     let CreateArgs { name, nqn, no_auth: without_authentication, networks, identifiers, if_not_exists } = args;
     // An NQN that was read from a file may end in a carriage return.
-    let (what, nqn, networks) = (format!("create host {name}"), nqn.trim().to_owned(), texts(&networks));
+    let what = format!("create host {name}");
+    let nqn = nqn.trim().to_owned();
+    let networks = texts(&networks);
     let existing = match if_not_exists {
         true => mdm_read!(session, &what, FRESH, Hosts.list(list_named(FRESH, &name))).ok(),
         false => None,

@@ -9,7 +9,8 @@ use crate::{
 
 /// Adds the fields of coded pools. In a replicated pool they are null, but for the compression.
 pub(super) fn columns(record: Record, row: &PoolRow) -> Record {
-    let (pool, coding) = (row.pool.as_ref(), row.coding.as_ref());
+    let pool = row.pool.as_ref();
+    let coding = row.coding.as_ref();
     let space = coding.and_then(|coding| coding.space.as_ref());
     let bytes = |field: fn(&CodedSpace) -> u64| space.map(field).map(Value::Bytes);
     record
@@ -26,7 +27,8 @@ pub(super) fn columns(record: Record, row: &PoolRow) -> Record {
 
 /// Summarizes a coded pool in one line; `None` for a replicated one.
 pub(crate) fn summary(row: &PoolRow) -> Option<String> {
-    let (pool, coding) = (row.pool.as_ref()?, row.coding.as_ref()?);
+    let pool = row.pool.as_ref()?;
+    let coding = row.coding.as_ref()?;
     let mut line = format!("pool {} is {}", pool.name, pool.erasure?);
     match coding.failures_survived {
         // The findings say why it is unknown.

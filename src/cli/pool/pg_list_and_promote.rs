@@ -139,7 +139,8 @@ async fn force_promote(
         lost.join(", "),
         pool.name
     );
-    let (pool, index) = (pool.name.clone(), index(pg));
+    let pool = pool.name.clone();
+    let index = index(pg);
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
     let freeze = async |session: &Session| mdm_write!(session, &what, Recovery.freeze_pg(request));
     let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
@@ -147,7 +148,8 @@ async fn force_promote(
         "pg {id} is frozen; {} volumes of pool {pool} get no new IO tokens until the promotion ends",
         frozen.volumes.len()
     );
-    let (started, wait) = (Instant::now(), env.options.timeout.unwrap_or(PROMOTE_TIMEOUT));
+    let started = Instant::now();
+    let wait = env.options.timeout.unwrap_or(PROMOTE_TIMEOUT);
     let mut has_explained = false;
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
@@ -220,7 +222,8 @@ impl PgTable {
     /// Resolves `--copy` (a device id, `SERVER/ID` or a server name) to the device of one of the PG's replicas.
     fn find_replica(&self, pg: &Pg, copy: &str) -> Result<u32, Failure> {
         let on = |device: &u32| {
-            let (name, number) = (self.devices.name_of(*device), device.to_string());
+            let name = self.devices.name_of(*device);
+            let number = device.to_string();
             number == copy || name == copy || name.split_once('/').is_some_and(|(server, _)| server == copy)
         };
         pg::replicas(pg).find(on).ok_or_else(|| {
@@ -258,7 +261,8 @@ impl PgTable {
             Some(pg.primary_device_id).filter(|device| *device != 0).map(|device| self.devices.name_of(device));
         let in_sync = names(&mut pg.in_sync.iter().map(|member| member.device_id));
         let replicas = names(&mut pg::replicas(pg));
-        let (holders, complete) = (names(&mut pg::holders(pg)), names(&mut pg::complete_holders(pg)));
+        let holders = names(&mut pg::holders(pg));
+        let complete = names(&mut pg::complete_holders(pg));
         // A table names the exceptions, or a row would list ten devices twice.
         let incomplete: Vec<&str> = holders.iter().filter(|it| !complete.contains(it)).map(String::as_str).collect();
         let complete_text = match (holders.is_empty(), incomplete.is_empty()) {

@@ -81,7 +81,8 @@ async fn dry_run(env: &CommandEnv, session: &Session, what: &str, pool: &str) ->
     match env.format(Format::Table) {
         format @ (Format::Table | Format::Wide | Format::Csv | Format::Name) => {
             let moves = plan.moves.iter().map(|step| {
-                let (from, to) = (devices.name_of(step.from_device_id), devices.name_of(step.to_device_id));
+                let from = devices.name_of(step.from_device_id);
+                let to = devices.name_of(step.to_device_id);
                 Record::new(pg(step))
                     .column("pg", "PG", pg(step))
                     .column("from", "FROM", from)

@@ -171,8 +171,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn wait_until_finished(env: &CommandEnv, session: &Session, which: &str) -> Result<RebuildRow, Failure> {
-    let (started, limit) = (Instant::now(), env.options.timeout.unwrap_or(WAIT_TIMEOUT));
-    let (mut bar, mut id) = (rebuild_progress::bar("rebuild"), None);
+    let started = Instant::now();
+    let limit = env.options.timeout.unwrap_or(WAIT_TIMEOUT);
+    let mut bar = rebuild_progress::bar("rebuild");
+    let mut id = None;
     loop {
         let rows = fetch(session, Freshness::Linearizable, String::new(), false).await?;
         // Follow the job that was found first, even if the pool starts another one.
@@ -182,7 +184,8 @@ async fn wait_until_finished(env: &CommandEnv, session: &Session, which: &str) -
             return Ok(row);
         }
         if started.elapsed() >= limit {
-            let (limit, left) = (format_duration(limit), row.groups_left);
+            let limit = format_duration(limit);
+            let left = row.groups_left;
             let why = format!("wait for rebuild {which}: timed out after {limit} with {left} PGs left");
             return Err(Failure::new(Exit::TimedOut, why).remedy("`pflex rebuild list` shows what it waits for"));
         }

@@ -29,7 +29,8 @@ pub(crate) struct Args {
 
 /// Changes a pool's number of copies. Reducing it needs confirmation, like a deletion.
 pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: Args) -> Result<(), Failure> {
-    let (Args { copies, wait, confirm }, started) = (args, Instant::now());
+    let Args { copies, wait, confirm } = args;
+    let started = Instant::now();
     let what = format!("set the copies of pool {name}");
     let before = fetch_pool(session, &what, name).await?.pool.unwrap_or_default().copies;
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };

@@ -204,7 +204,8 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 
 async fn create(env: &CommandEnv, session: &Session, args: CreateArgs) -> Result<(), Failure> {
     let CreateArgs { name, volumes, peer, rpo, bandwidth, wait, if_not_exists } = args;
-    let (what, follow) = (format!("create replication {name}"), format!("replication show {name}"));
+    let what = format!("create replication {name}");
+    let follow = format!("replication show {name}");
     let is_same = |now: &Replication| {
         now.volumes.len() == volumes.len()
             && volumes.iter().all(|wanted| now.volumes.iter().any(|volume| volume.name == wanted.volume))

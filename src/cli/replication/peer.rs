@@ -123,7 +123,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
     let session = env.session()?;
     match verb {
         Verb::Invite { name, settings, valid } => {
-            let (what, valid_ms) = (format!("invite peer {name}"), valid.as_millis().try_into().unwrap_or(u64::MAX));
+            let what = format!("invite peer {name}");
+            let valid_ms = valid.as_millis().try_into().unwrap_or(u64::MAX);
             let request = InvitePeerRequest { request: None, peer: name, settings: Some(settings.into()), valid_ms };
             let reply = mdm_write!(session, &what, Replications.invite_peer(request))?;
             let mut record = record(&reply.peer.unwrap_or_default()).column("token", "TOKEN", &reply.token);
@@ -171,8 +172,8 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         }
         Verb::Remove { name, confirm } => {
             find(&session, FRESH, &name).await?;
-            let (what, request) =
-                (format!("remove peer {name}"), RemovePeerRequest { request: None, peer: name.clone() });
+            let what = format!("remove peer {name}");
+            let request = RemovePeerRequest { request: None, peer: name.clone() };
             let remove = async |session: &Session| mdm_write!(session, &what, Replications.remove_peer(request));
             if run_confirmed(&session, confirm, &what, &name, remove).await?.is_some() {
                 eprintln!("peer {name} is removed; also run `pflex peer remove` on that cluster");

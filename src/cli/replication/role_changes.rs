@@ -23,7 +23,8 @@ use crate::{
 };
 
 pub(super) async fn switchover(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
-    let (what, follow) = (format!("switch over replication {name}"), format!("replication show {name}"));
+    let what = format!("switch over replication {name}");
+    let follow = format!("replication show {name}");
     let request = ReplicationReference { request: None, name: name.to_owned() };
     let mut replication = mdm_write!(session, &what, Replications.switchover(request))?;
     if wait {

@@ -74,7 +74,8 @@ pub(crate) async fn rename<K: ObjectKind>(
     new_name: &str,
 ) -> Result<(), Failure> {
     let what = format!("rename {} {name}", K::NOUN);
-    let (name, new_name) = (name.to_owned(), new_name.to_owned());
+    let name = name.to_owned();
+    let new_name = new_name.to_owned();
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name: new_name.clone() };
     mdm_write!(session, &what, Topology.rename(request))?;
     print::<K>(env, session, &new_name).await

@@ -81,7 +81,8 @@ impl Condition {
             },
             None => (text.strip_prefix('!').unwrap_or(text), None, text.starts_with('!')),
         };
-        let (key, value) = (key.trim(), value.map(str::trim));
+        let key = key.trim();
+        let value = value.map(str::trim);
         let is_key = !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'));
         if !is_key || value == Some("") {
             return Err("give KEY=VALUE, KEY!=VALUE, KEY or !KEY; a key has letters, digits, `.`, `_` or `-`");

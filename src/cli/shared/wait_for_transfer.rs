@@ -47,7 +47,8 @@ impl Wait<'_> {
         &self,
         poll: impl AsyncFn() -> Result<ControlFlow<T, Pending>, Failure>,
     ) -> Result<T, Failure> {
-        let (mut signals, mut last) = (Signals::listen()?, Pending { state: "unfinished", ..Pending::default() });
+        let mut signals = Signals::listen()?;
+        let mut last = Pending { state: "unfinished", ..Pending::default() };
         let polling = tokio::time::timeout(self.limit.unwrap_or(Duration::MAX), self.poll(&poll, &mut last));
         let ended = signals.interrupt(async { Ok(polling.await) }).await;
         let failure = match ended {
@@ -64,7 +65,8 @@ impl Wait<'_> {
         last: &mut Pending,
     ) -> Result<T, Failure> {
         let mut bar = Progress::new(self.verb, Unit::Bytes);
-        let (mut answered_at, mut reported_at) = (Instant::now(), Instant::now());
+        let mut answered_at = Instant::now();
+        let mut reported_at = Instant::now();
         loop {
             match poll().await {
                 Ok(ControlFlow::Break(result)) => return Ok(result),

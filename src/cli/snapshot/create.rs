@@ -36,7 +36,8 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         protect_for_ms: args.protect.map_or(0, |time| time.as_millis() as u64),
         ..CreateSnapshotsRequest::default()
     };
-    let (session, what) = (with_barrier_timeout(env, session), format!("create snapshot {}", names.join(", ")));
+    let session = with_barrier_timeout(env, session);
+    let what = format!("create snapshot {}", names.join(", "));
     let snapshots = match mdm_write!(session, &what, Snapshots.create(request)) {
         Ok(reply) => reply.snapshots,
         Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {

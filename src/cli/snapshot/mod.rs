@@ -187,7 +187,8 @@ pub(super) async fn list(
 
 /// The snapshots of a volume, their snapshots, and so on.
 pub(super) async fn descendants(session: &Session, volume: &Volume) -> Result<Vec<Volume>, Failure> {
-    let (mut found, mut parents) = (Vec::new(), vec![volume.id]);
+    let mut found = Vec::new();
+    let mut parents = vec![volume.id];
     while let Some(parent) = parents.pop() {
         let children = list(session, FRESH, &by_id(parent), None).await?;
         parents.extend(children.iter().map(|child| child.id));
@@ -203,7 +204,9 @@ async fn fetch_all_pages(
     volume: &str,
     group: Option<u64>,
 ) -> Result<SnapshotsReply, Failure> {
-    let (stale, volume, group_id) = (fresh.is_stale(), volume.to_owned(), group.unwrap_or(0));
+    let stale = fresh.is_stale();
+    let volume = volume.to_owned();
+    let group_id = group.unwrap_or(0);
     let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
     let mut all = SnapshotsReply::default();
     loop {
@@ -282,7 +285,8 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
     let irreversibly = if no_safety_snapshot { "irreversibly " } else { "" };
     let action = format!("{irreversibly}replace the content of volume {target}{attached} with that of {snapshot}");
-    let (volume, safety_name) = (to.unwrap_or_default(), safety_name.unwrap_or_default());
+    let volume = to.unwrap_or_default();
+    let safety_name = safety_name.unwrap_or_default();
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
     let restore = async |session: &Session| mdm_write!(session, &what, Snapshots.restore(request));
     let Some(reply) = run_confirmed(&with_barrier_timeout(env, session), confirm, &action, &target, restore).await?

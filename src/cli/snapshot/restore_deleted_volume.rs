@@ -11,7 +11,8 @@ use crate::{
 };
 
 pub(super) async fn is_volume_deleted(session: &Session, snapshot: &Volume) -> Result<bool, Failure> {
-    let (what, id) = (format!("find the volume of {}", snapshot.name), format!("id:{}", snapshot.snapshot_of));
+    let what = format!("find the volume of {}", snapshot.name);
+    let id = format!("id:{}", snapshot.snapshot_of);
     match mdm_read!(session, &what, FRESH, Admin.list_volumes(list_named(FRESH, &id))) {
         Err(failure) if failure.exit() == Exit::NotFound => Ok(true),
         found => found.map(|_| false),

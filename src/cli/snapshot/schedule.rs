@@ -153,11 +153,14 @@ impl CalendarArgs {
     /// Applies the given `--at`, `--on` and `--timezone` to a schedule's `old` calendar, and normalizes the result as
     /// the MDM does. `None` if none was given.
     fn merge_into(self, old: Option<Calendar>) -> Result<Option<Calendar>, Failure> {
-        let (Self { at, on, timezone }, old) = (self, old.unwrap_or_default());
+        let Self { at, on, timezone } = self;
+        let old = old.unwrap_or_default();
         if at.is_none() && on.is_none() && timezone.is_none() {
             return Ok(None);
         }
-        let (at, on, zone) = (at.unwrap_or(old.at), on.unwrap_or(old.on), timezone.unwrap_or(old.time_zone));
+        let at = at.unwrap_or(old.at);
+        let on = on.unwrap_or(old.on);
+        let zone = timezone.unwrap_or(old.time_zone);
         let new = model::Calendar::parse(&at, &on, &zone).map_err(|why| Failure::new(Exit::Usage, why))?;
         Ok(Some(Calendar { at: new.at(), on: new.on(), time_zone: new.time_zone }))
     }
@@ -167,11 +170,13 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let changed = match verb {
         Verb::Create { name, every, calendar, keep, if_not_exists } => {
-            let (every_minutes, calendar) = (every.unwrap_or(DAY_MINUTES), calendar.merge_into(None)?);
+            let every_minutes = every.unwrap_or(DAY_MINUTES);
+            let calendar = calendar.merge_into(None)?;
             let same =
                 |now: Schedule| now.every_minutes == every_minutes && now.keep == keep && now.calendar == calendar;
             if !(if_not_exists && find(&session, &name).await.is_ok_and(same)) {
-                let (what, schedule) = (format!("create schedule {name}"), name.clone());
+                let what = format!("create schedule {name}");
+                let schedule = name.clone();
                 let request = SetScheduleRequest {
                     schedule,
                     every_minutes,

@@ -48,7 +48,8 @@ pub(super) async fn collect(archive: &mut Archive, args: &Args, env: &CommandEnv
     }
 
     for unit in Role::ALL.into_iter().filter(|role| role.system_config().exists()).map(Role::unit) {
-        let (since, lines) = (format!("--since=-{}s", args.since.as_secs()), format!("--lines={MAX_JOURNAL_LINES}"));
+        let since = format!("--since=-{}s", args.since.as_secs());
+        let lines = format!("--lines={MAX_JOURNAL_LINES}");
         // With --since, journalctl's --lines keeps the newest lines only if --reverse is given too.
         let journal = ["--unit", &unit, &since, &lines, "--reverse", "--output=short-iso"];
         let newest_first = output_of(Command::new("journalctl").args(journal)).await;
@@ -73,7 +74,8 @@ fn read_redacted_config(path: &Path) -> Part {
 }
 
 fn tail(path: &Path) -> io::Result<Vec<u8>> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     let skipped = file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES)))?;
     file.take(MAX_LOG_BYTES).read_to_end(&mut bytes)?;
     // Drop the log's first line if it was cut: redaction would not recognize half of a secret.

@@ -102,7 +102,8 @@ impl Sample {
         let seconds = self.uptime_ms.checked_sub(earlier.uptime_ms).filter(|ms| *ms > 0)? as f64 / 1_000.0;
         let loads = self.parts.iter().filter_map(|(id, part)| {
             let before = earlier.parts.get(id)?;
-            let (read, write) = (part.read.since(&before.read, seconds)?, part.write.since(&before.write, seconds)?);
+            let read = part.read.since(&before.read, seconds)?;
+            let write = part.write.since(&before.write, seconds)?;
             Some((part.name.clone(), Load { read, write }))
         });
         Some(loads.collect())

@@ -75,10 +75,11 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, args: Args) -> Resu
 
 /// Returns the devices whose order was accepted, and the last failure. Earlier ones are printed.
 async fn order(session: &Session, ids: &[u32]) -> (Vec<u32>, Result<(), Failure>) {
-    let (mut ordered, mut outcome) = (Vec::new(), Ok(()));
+    let mut ordered = Vec::new();
+    let mut outcome = Ok(());
     for &device_id in ids {
-        let (what, request) =
-            (format!("convert device {device_id}"), ConvertDeviceRequest { request: None, device_id });
+        let what = format!("convert device {device_id}");
+        let request = ConvertDeviceRequest { request: None, device_id };
         let convert = async || mdm_write!(session, &what, Topology.convert_device(request));
         match convert().await {
             Ok(_) => ordered.push(device_id),
@@ -97,7 +98,8 @@ async fn order(session: &Session, ids: &[u32]) -> (Vec<u32>, Result<(), Failure>
 }
 
 async fn wait(session: &Session, ids: &[u32], limit: Duration) -> Result<(), Failure> {
-    let (deadline, mut bar) = (Instant::now() + limit, Progress::new("convert", Unit::Count("devices")));
+    let deadline = Instant::now() + limit;
+    let mut bar = Progress::new("convert", Unit::Count("devices"));
     loop {
         let mut left = devices(session, None).await?;
         left.retain(|device| ids.contains(&device.id) && !is_converted(device));

@@ -143,7 +143,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Discard { id, confirm } => discard(&session, id, confirm).await,
         Verb::Remove { id, confirm } => {
             find(&session, id).await?;
-            let (what, request) = (format!("remove device {id}"), RemoveDeviceRequest { request: None, device_id: id });
+            let what = format!("remove device {id}");
+            let request = RemoveDeviceRequest { request: None, device_id: id };
             let remove = async |session: &Session| mdm_write!(session, &what, Topology.remove_device(request));
             if run_confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
                 eprintln!("device {id} is removed");
@@ -186,7 +187,8 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
 
 /// Removes a device of a coded pool with its shards, after showing what is at risk and asking for confirmation.
 async fn discard(session: &Session, id: u32, confirm: ConfirmArgs) -> Result<(), Failure> {
-    let (what, fresh) = (format!("discard device {id}"), Freshness::Linearizable);
+    let what = format!("discard device {id}");
+    let fresh = Freshness::Linearizable;
     find(session, id).await?;
     let servers = mdm_read!(session, &what, fresh, Admin.list_sds(list_all(fresh)))?.sds;
     let in_service: BTreeSet<u32> =

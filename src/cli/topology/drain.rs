@@ -64,7 +64,8 @@ impl DrainTarget {
 }
 
 pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarget, args: &Args) -> Result<(), Failure> {
-    let (label, mut reply) = (object.label(), request(session, object, args.cancel).await?);
+    let label = object.label();
+    let mut reply = request(session, object, args.cancel).await?;
     if args.cancel {
         eprintln!("cancelled the drain of {label}; it holds {} replicas", reply.copies_left);
         return Ok(());
@@ -81,7 +82,8 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
 
 /// Starts or cancels a drain.
 pub(crate) async fn request(session: &Session, object: &DrainTarget, cancel: bool) -> Result<DrainReply, Failure> {
-    let (what, (sds, device_id)) = (format!("drain {}", object.label()), object.request_fields());
+    let what = format!("drain {}", object.label());
+    let (sds, device_id) = object.request_fields();
     let request = DrainRequest { request: None, sds, device_id, cancel };
     mdm_write!(session, &what, Topology.drain(request))
 }
@@ -93,11 +95,13 @@ pub(crate) async fn wait(
     mut reply: DrainReply,
     timeout: Option<Duration>,
 ) -> Result<DrainReply, Failure> {
-    let (label, limit) = (object.label(), timeout.unwrap_or(WAIT_TIMEOUT));
+    let label = object.label();
+    let limit = timeout.unwrap_or(WAIT_TIMEOUT);
     let what = format!("drain {label}");
     let deadline = Instant::now() + limit;
     let mut last_message = String::new();
-    let (mut bar, mut total) = (Progress::new("drain", Unit::Count("replicas")), 0);
+    let mut bar = Progress::new("drain", Unit::Count("replicas"));
+    let mut total = 0;
     while reply.copies_left > 0 {
         let missing = progress(&reply);
         if Instant::now() >= deadline {

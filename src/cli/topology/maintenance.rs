@@ -113,7 +113,8 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
     let reply = mdm_write!(session, &what, Topology.enter_maintenance(request))?;
     warn_of_host(&name, &reply);
-    let (mut entered, mut left) = (reply.entered, reply.copies_left);
+    let mut entered = reply.entered;
+    let mut left = reply.copies_left;
     if !entered {
         eprintln!(
             "server {name}: moving {left} replicas to other servers first; `pflex sds show {name}` shows when \
@@ -130,7 +131,8 @@ async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait
         let row =
             expect_one(mdm_read!(session, &what, fresh, Admin.list_sds(list_named(fresh, &name)))?.sds, "sds", &name)?;
         let sds = row.sds.unwrap_or_default();
-        (entered, left) = (sds.maintenance_since_ms.is_some(), progress.copies_left);
+        entered = sds.maintenance_since_ms.is_some();
+        left = progress.copies_left;
         if !entered && sds.protected_since_ms.is_none() {
             let why = format!("{what}: maintenance was cancelled while this command was waiting");
             return Err(Failure::new(Exit::Conflict, why).remedy("run the command again to enter maintenance"));

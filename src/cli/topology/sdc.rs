@@ -130,7 +130,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             generic_subcommands::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
-            let (started, what) = (Instant::now(), format!("revoke client {name}"));
+            let started = Instant::now();
+            let what = format!("revoke client {name}");
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
             let reply = mdm_write!(session, &what, Admin.approve_sdc(request))?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;

@@ -144,7 +144,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             generic_subcommands::print::<Servers>(env, &session, &name).await
         }
         Verb::ConfirmOff { names, confirm } => {
-            let (servers, request) = (names.join(", "), ConfirmOffRequest { request: None, sds: names });
+            let servers = names.join(", ");
+            let request = ConfirmOffRequest { request: None, sds: names };
             let what = format!("count {servers} as switched off");
             let change = async |session: &Session| mdm_write!(session, &what, Recovery.confirm_off(request));
             if run_confirmed(&session, confirm, &what, "off", change).await?.is_some() {

@@ -98,7 +98,8 @@ async fn imports_of(session: &Session, name: &str) -> Result<Vec<Volume>, Failur
 /// Watches an import's temporary volume for a few seconds to tell whether the import still runs. When in doubt, it
 /// does.
 async fn is_in_use(session: &Session, volume: &Volume) -> Result<bool, Failure> {
-    let (started, mut last_idle) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut last_idle = None;
     loop {
         let mappings = find(session, volume.id).await?.map(|volume| volume.mappings).unwrap_or_default();
         if mappings.is_empty() {

@@ -106,7 +106,8 @@ impl<'a> Client<'a> {
 
     /// Opens the volume over NBD, retrying until the client serves this volume id at its current size.
     pub(in crate::cli) async fn open(&self, volume: &Volume, since: Option<&Volume>) -> Result<Disk, Failure> {
-        let (started, limit) = (Instant::now(), self.session.timeout());
+        let started = Instant::now();
+        let limit = self.session.timeout();
         loop {
             match tokio::time::timeout(limit, self.connect(volume, since)).await.unwrap_or_else(|late| Err(late.into()))
             {

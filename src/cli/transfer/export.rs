@@ -98,7 +98,8 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<(), Fai
         let what = format!("a choice of replica or a data loss may have changed {} since its export", base.name);
         return Err(Failure::new(Exit::Conflict, what).remedy("export a new snapshot without --since"));
     }
-    let (size_bytes, encrypted) = (snapshot.size_bytes, !snapshot.wrapped_key.is_empty());
+    let size_bytes = snapshot.size_bytes;
+    let encrypted = !snapshot.wrapped_key.is_empty();
     let header = Header { snapshot: origin(&snapshot), since: base.as_ref().map(origin), size_bytes, encrypted };
     if encrypted {
         eprintln!(
@@ -181,12 +182,15 @@ async fn copy(
     header: &Header,
     output: &mut (dyn AsyncWrite + Unpin),
 ) -> Result<u64, Failure> {
-    let (unwritten, unread) = (|error| Failure::io("write the export stream", error), |error| client.failure(error));
+    let unwritten = |error| Failure::io("write the export stream", error);
+    let unread = |error| client.failure(error);
     let output = BufWriter::with_capacity(2 * MAX_RECORD as usize, output);
     let mut writer = Writer::begin(output, header).await.map_err(unwritten)?;
     let mut reader = ExtentReader::new(disk);
     let total = reader.total_for_progress().await.map_err(unread)?;
-    let (mut progress, mut bytes, mut bytes_read) = (Progress::new("export", Unit::Bytes), 0, 0);
+    let mut progress = Progress::new("export", Unit::Bytes);
+    let mut bytes = 0;
+    let mut bytes_read = 0;
     let mut on_read = |length: u64| {
         bytes_read += length;
         progress.set(bytes_read, total);

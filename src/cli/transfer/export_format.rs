@@ -174,8 +174,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
 
     async fn frame(&mut self) -> io::Result<(u32, Record)> {
         let kind = u32::from_le_bytes(self.read_array().await?);
-        let (offset, length) =
-            (u64::from_le_bytes(self.read_array().await?), u64::from_le_bytes(self.read_array().await?));
+        let offset = u64::from_le_bytes(self.read_array().await?);
+        let length = u64::from_le_bytes(self.read_array().await?);
         if length > MAX_RECORD {
             return Err(self.damaged("damaged export file: a frame is too long"));
         }
@@ -233,7 +233,8 @@ mod tests {
     }
 
     async fn read(bytes: &[u8]) -> io::Result<Vec<Record>> {
-        let (mut reader, mut records) = (Reader::begin(bytes).await?.0, Vec::new());
+        let mut reader = Reader::begin(bytes).await?.0;
+        let mut records = Vec::new();
         while let Some(record) = reader.next().await? {
             records.push(record);
         }

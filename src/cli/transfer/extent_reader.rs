@@ -25,7 +25,9 @@ impl<'a> ExtentReader<'a> {
 
     /// Sums the extents, if a progress bar needs the total. Call it before the first [`Self::next_batch`].
     pub(super) async fn total_for_progress(&mut self) -> io::Result<Option<u64>> {
-        let (mut offset, mut total, mut progress) = (0, 0, Progress::new("scan", Unit::Bytes));
+        let mut offset = 0;
+        let mut total = 0;
+        let mut progress = Progress::new("scan", Unit::Bytes);
         if !progress.is_visible() {
             return Ok(None);
         }

@@ -132,7 +132,8 @@ async fn create(
     pool: Option<String>,
     key_file: Option<&Path>,
 ) -> Result<Volume, Failure> {
-    let (name, what) = (format!("{PREFIX}{:08x}", rand::random::<u32>()), "create the temporary volume for the import");
+    let name = format!("{PREFIX}{:08x}", rand::random::<u32>());
+    let what = "create the temporary volume for the import";
     let (header, size_bytes) = match input {
         Input::Exports(chain) => (Some(&chain[0].header), chain[0].header.size_bytes),
         Input::Raw(image) => (None, raw_import::initial_size(image)),
@@ -152,8 +153,8 @@ async fn create(
     if let Some(header) = header.filter(|header| header.encrypted && key_file.is_none()) {
         eprintln!("warning: {} was encrypted; without --key-file the new volume is not", header.snapshot.name);
     }
-    let (pool, wrapped_key) =
-        (pool.unwrap_or_else(|| "default".to_owned()), key_file.map(new_key).transpose()?.unwrap_or_default());
+    let pool = pool.unwrap_or_else(|| "default".to_owned());
+    let wrapped_key = key_file.map(new_key).transpose()?.unwrap_or_default();
     let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
     mdm_write!(session, what, Admin.create_volume(request))
 }
@@ -183,7 +184,8 @@ async fn find_base(session: &Session, base: &Origin) -> Result<Volume, Failure> 
 }
 
 pub(super) async fn resize(session: &Session, volume: &mut Volume, size_bytes: u64) -> Result<(), Failure> {
-    let (name, what) = (by_id(volume.id), "resize the imported volume");
+    let name = by_id(volume.id);
+    let what = "resize the imported volume";
     if size_bytes < volume.size_bytes {
         let request = pb::ShrinkVolumeRequest { request: None, volume: name, size_bytes, discard_data: true };
         *volume = mdm_write!(session, what, Snapshots.shrink(request))?;
@@ -234,7 +236,8 @@ async fn write(
     mut on_read: impl FnMut(u64),
 ) -> Result<u64, Failure> {
     let unwritten = |error| client.failure(error);
-    let (mut reader, mut batch) = (link.records().await?, Vec::new());
+    let mut reader = link.records().await?;
+    let mut batch = Vec::new();
     while let Some(record) = reader.next().await.map_err(|error| Failure::io(&link.what, error))? {
         on_read(reader.position());
         batch.push(record);
@@ -274,7 +277,8 @@ async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) ->
 
 /// Returns whether a volume of the same tree is being moved or flattened.
 async fn is_tree_moving(session: &Session, volume: &Volume) -> Result<bool, Failure> {
-    let (what, request) = ("list the volume moves", pb::ShowMoveRequest { volume: by_id(volume.id) });
+    let what = "list the volume moves";
+    let request = pb::ShowMoveRequest { volume: by_id(volume.id) };
     let tree_of = |shown: pb::ShowMoveReply| shown.volume.map(|it| it.vtree_id);
     let tree = tree_of(mdm_read!(session, what, FRESH, Relocation.show_move(request.clone()))?);
     let moves = mdm_read!(session, what, FRESH, Relocation.list_moves(pb::ListMovesRequest::default()))?.moves;
@@ -283,7 +287,8 @@ async fn is_tree_moving(session: &Session, volume: &Volume) -> Result<bool, Fail
 
 /// Copies the data that a clone shares with its base into the clone, and waits until the servers finish or abort.
 async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
-    let (what, volume) = ("flatten the imported volume", by_id(volume.id));
+    let what = "flatten the imported volume";
+    let volume = by_id(volume.id);
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };
     mdm_write!(session, what, Relocation.move_volume(request))?;
     let request = pb::ShowMoveRequest { volume };
@@ -296,7 +301,8 @@ async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
 }
 
 async fn mark(session: &Session, volume: &Volume, set: impl FnOnce(&mut pb::Attributes)) -> Result<(), Failure> {
-    let (mut change, what) = (pb::Attributes::default(), format!("record the import of {}", volume.name));
+    let mut change = pb::Attributes::default();
+    let what = format!("record the import of {}", volume.name);
     set(&mut change);
     session
         .leader()

@@ -123,7 +123,8 @@ impl Disk {
         let mut descriptors = reply.get(8..).filter(|rest| !rest.is_empty()).ok_or_else(malformed)?;
         let mut found = Vec::new();
         while !descriptors.is_empty() {
-            let (length, flags) = (descriptors.read_u64().await?, descriptors.read_u64().await? as u32);
+            let length = descriptors.read_u64().await?;
+            let flags = descriptors.read_u64().await? as u32;
             let range = *offset..self.size.min(offset.saturating_add(length));
             if range.is_empty() {
                 return Err(malformed());
@@ -204,10 +205,12 @@ impl Disk {
     /// Reads one NBD reply and returns its cookie and payload. With unfragmented reads and one metadata context, a
     /// storage client answers each request in one reply chunk.
     async fn reply(&mut self) -> io::Result<(u64, Vec<u8>)> {
-        let (magic, flags, kind) =
-            (self.socket.read_u32().await?, self.socket.read_u16().await?, self.socket.read_u16().await?);
-        let (cookie, _offset, length) =
-            (self.socket.read_u64().await?, self.socket.read_u64().await?, self.socket.read_u64().await?);
+        let magic = self.socket.read_u32().await?;
+        let flags = self.socket.read_u16().await?;
+        let kind = self.socket.read_u16().await?;
+        let cookie = self.socket.read_u64().await?;
+        let _offset = self.socket.read_u64().await?;
+        let length = self.socket.read_u64().await?;
         match (magic, flags, kind) {
             (protocol_constants::EXTENDED_REPLY_MAGIC, _, chunk::ERROR) => {
                 // The text of an NBD error follows its error code and message length.
@@ -238,7 +241,8 @@ impl Disk {
         while (self.socket.read_u64().await?, self.socket.read_u32().await?)
             == (protocol_constants::OPTION_REPLY_MAGIC, option)
         {
-            let (kind, length) = (self.socket.read_u32().await?, self.socket.read_u32().await?);
+            let kind = self.socket.read_u32().await?;
+            let length = self.socket.read_u32().await?;
             let payload = self.payload(length.into()).await?;
             match kind {
                 rep::ACK => return Ok(Ok(replies)),

@@ -59,7 +59,8 @@ pub(super) fn open_device(path: &Path, size: u64, yes: bool) -> Result<File, Fai
 
 /// Writes the image and returns the number of data bytes. A thread writes each batch while the next one is read.
 pub(super) async fn copy(client: &Client<'_>, disk: &mut Disk, output: File, zeros: Zeros) -> Result<u64, Failure> {
-    let (size, (sender, receiver)) = (disk.size, mpsc::channel(BATCH));
+    let size = disk.size;
+    let (sender, receiver) = mpsc::channel(BATCH);
     let writer = tokio::task::spawn_blocking(move || write_pieces(&output, zeros, size, receiver));
     send_pieces(disk, zeros, sender).await.map_err(|error| client.failure(error))?;
     let written = writer.await.unwrap_or_else(|panic| Err(panic.into()));
@@ -68,18 +69,21 @@ pub(super) async fn copy(client: &Client<'_>, disk: &mut Disk, output: File, zer
 
 /// Sends the data in ascending order, and then an empty piece at the image's end. Stops early if the writer has failed.
 async fn send_pieces(disk: &mut Disk, zeros: Zeros, sender: mpsc::Sender<Record>) -> io::Result<()> {
-    let (size, mut reader) = (disk.size, ExtentReader::new(disk));
+    let size = disk.size;
+    let mut reader = ExtentReader::new(disk);
     let total = match zeros {
         Zeros::Holes => reader.total_for_progress().await?,
         Zeros::Written => Some(size),
     };
-    let (mut progress, mut done) = (Progress::new("export", Unit::Bytes), 0);
+    let mut progress = Progress::new("export", Unit::Bytes);
+    let mut done = 0;
     let mut advance = |length: u64| {
         done += length;
         progress.set(done, total);
     };
     advance(0);
-    let (mut position, mut is_last) = (0, false);
+    let mut position = 0;
+    let mut is_last = false;
     while !is_last {
         let batch = reader.next_batch(&mut advance).await?;
         is_last = batch.is_none();
@@ -104,7 +108,9 @@ async fn send_pieces(disk: &mut Disk, zeros: Zeros, sender: mpsc::Sender<Record>
 
 /// A file gets its full length only with the last piece, so that one left by a killed export is too short.
 fn write_pieces(output: &File, zeros: Zeros, size: u64, mut pieces: mpsc::Receiver<Record>) -> io::Result<u64> {
-    let (mut stream, zero_piece, mut bytes) = (output, vec![0; MAX_RECORD as usize], 0);
+    let mut stream = output;
+    let zero_piece = vec![0; MAX_RECORD as usize];
+    let mut bytes = 0;
     while let Some(piece) = pieces.blocking_recv() {
         let data = piece.data.as_deref();
         for run in export_format::records(piece.offset, data.unwrap_or_default()) {

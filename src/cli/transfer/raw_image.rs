@@ -111,9 +111,11 @@ impl RawImage {
                 Ok(self.length.unwrap_or_default())
             }
             Source::Stream(first) => {
-                let (mut offset, mut data) = (0, first.clone());
+                let mut offset = 0;
+                let mut data = first.clone();
                 loop {
-                    let (end, is_last) = (offset + data.len() as u64, (data.len() as u64) < MAX_RECORD);
+                    let end = offset + data.len() as u64;
+                    let is_last = (data.len() as u64) < MAX_RECORD;
                     if let Some(expected) = self.length.filter(|expected| end > *expected) {
                         return Err(io::Error::other(format!("the image is longer than --size, {expected} bytes")));
                     }
@@ -121,7 +123,8 @@ impl RawImage {
                     if is_last {
                         return check_length(end, self.length).map(|()| end);
                     }
-                    (offset, data) = (end, read_piece(&self.file)?);
+                    offset = end;
+                    data = read_piece(&self.file)?;
                 }
             }
         }
@@ -129,7 +132,8 @@ impl RawImage {
 
     /// The ranges between the holes of a seekable image, each starting at a block boundary.
     fn extents(&self) -> impl Iterator<Item = Range<u64>> {
-        let (length, mut offset) = (self.length.unwrap_or_default(), 0);
+        let length = self.length.unwrap_or_default();
+        let mut offset = 0;
         std::iter::from_fn(move || {
             let (start, end) = match rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) {
                 Ok(start) => (start, rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Hole(start)).unwrap_or(length)),
@@ -181,7 +185,9 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(&[[0; 4096], [1; 4096], [0; 4096]].concat(), GIB).unwrap();
         file.as_file().write_all_at(b"end", 2 * GIB).unwrap();
-        let (image, mut ranges, mut bytes_read) = (open(&file), Vec::new(), 0);
+        let image = open(&file);
+        let mut ranges = Vec::new();
+        let mut bytes_read = 0;
         let total = image.bytes_to_read();
         let length = image.read(|piece| {
             bytes_read += piece.bytes_read;

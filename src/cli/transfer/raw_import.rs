@@ -31,13 +31,15 @@ pub(super) async fn write(
 ) -> Result<(), Failure> {
     let unwritten = |error| client.failure(error);
     let mut disk = client.open(&volume, None).await?;
-    let (what, is_length_known) = (image.what.clone(), image.length.is_some());
+    let what = image.what.clone();
+    let is_length_known = image.length.is_some();
     let mut progress = Progress::new("import", Unit::Bytes);
     let total = if progress.is_visible() { image.bytes_to_read() } else { None };
     let (sender, mut receiver) = mpsc::channel(BATCH);
     let send = move |piece| sender.blocking_send(piece).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
     let reader = tokio::task::spawn_blocking(move || image.read(send));
-    let (mut pieces, mut done) = (Vec::new(), 0);
+    let mut pieces = Vec::new();
+    let mut done = 0;
     progress.set(done, total);
     while receiver.recv_many(&mut pieces, BATCH).await > 0 {
         done += pieces.iter().map(|piece| piece.bytes_read).sum::<u64>();

@@ -54,7 +54,9 @@ pub(in crate::cli) async fn run(args: Args, env: &CommandEnv, session: &Session)
 }
 
 async fn all_extents(disk: &mut Disk) -> io::Result<Vec<Range<u64>>> {
-    let (mut all, mut offset, mut progress) = (Vec::<Range<u64>>::new(), 0, Progress::new("compare", Unit::Bytes));
+    let mut all = Vec::<Range<u64>>::new();
+    let mut offset = 0;
+    let mut progress = Progress::new("compare", Unit::Bytes);
     while offset < disk.size {
         for extent in disk.extents(&mut offset).await? {
             match all.last_mut() {

@@ -32,7 +32,8 @@ pub(super) async fn run(
     with_snapshots: bool,
     args: ConfirmArgs,
 ) -> Result<(), Failure> {
-    let (mut ids, mut volumes) = (HashSet::new(), Vec::new());
+    let mut ids = HashSet::new();
+    let mut volumes = Vec::new();
     for name in names {
         let found = find(session, Freshness::Linearizable, "delete", name).await;
         let outcome = (names.len() > 1).then(|| "no volume was deleted".to_owned());
@@ -62,7 +63,8 @@ pub(super) async fn run(
 
 /// Reports each failure and continues. The exit status is that of the first failure.
 async fn delete_each(session: &Session, volumes: &[Deletion<'_>], args: ConfirmArgs) -> Result<(), Failure> {
-    let (mut first_exit, mut failed) = (None, Vec::new());
+    let mut first_exit = None;
+    let mut failed = Vec::new();
     let mut pending = volumes.iter();
     for volume in pending.by_ref() {
         let Err(failure) = delete(session, volume, args).await else { continue };
@@ -77,7 +79,9 @@ async fn delete_each(session: &Session, volumes: &[Deletion<'_>], args: ConfirmA
     let Some(exit) = first_exit else { return Ok(()) };
     let skipped: Vec<_> = pending.map(|volume| volume.name).collect();
     let skipped = if skipped.is_empty() { String::new() } else { format!("; not tried: {}", skipped.join(", ")) };
-    let (count, total, outcome) = (failed.len(), volumes.len(), if args.dry_run { "would fail" } else { "failed" });
+    let count = failed.len();
+    let total = volumes.len();
+    let outcome = if args.dry_run { "would fail" } else { "failed" };
     Err(Failure::new(
         exit,
         format!("deletion {outcome} for {count} of {total} volumes: {}{skipped}", failed.join(", ")),
@@ -86,7 +90,8 @@ async fn delete_each(session: &Session, volumes: &[Deletion<'_>], args: ConfirmA
 
 async fn delete(session: &Session, volume: &Deletion<'_>, args: ConfirmArgs) -> Result<(), Failure> {
     let Deletion { name, ref action, ref snapshots } = *volume;
-    let (what, request) = (format!("delete volume {name}"), DeleteRequest { request: None, name: name.to_owned() });
+    let what = format!("delete volume {name}");
+    let request = DeleteRequest { request: None, name: name.to_owned() };
     let delete_volume = async |session: &Session| mdm_write!(session, &what, Admin.delete_volume(request.clone()));
     let delete = async |session: &Session| {
         // The volume goes last, so that an interrupted command can be repeated.

@@ -22,7 +22,8 @@ pub(super) async fn limit(
     name: String,
     limit: Option<Rights>,
 ) -> Result<(), Failure> {
-    let (what, fresh) = (format!("access limit of volume {name}"), Freshness::Linearizable);
+    let what = format!("access limit of volume {name}");
+    let fresh = Freshness::Linearizable;
     if let Some(limit) = limit {
         let request = SetAccessLimitRequest { request: None, volume: name.clone(), read_only: limit == Rights::Ro };
         mdm_write!(session, &what, Properties.set_access_limit(request))?;

@@ -313,8 +313,8 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
-            let (session, what) =
-                (snapshot::with_barrier_timeout(env, &session), format!("clone {source} as volume {name}"));
+            let session = snapshot::with_barrier_timeout(env, &session);
+            let what = format!("clone {source} as volume {name}");
             let request = CloneVolumeRequest { request: None, source: source.clone(), name };
             let volume = mdm_write!(session, &what, Snapshots.clone_volume(request))?;
             protection_columns::warn_if_pinned(&session, &[source]).await;
@@ -401,7 +401,8 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let on = sdc.as_ref().map(|sdc| format!(" on client {sdc}")).unwrap_or_default();
-            let (what, sdc) = (format!("set the IO limits of volume {volume}{on}"), sdc.unwrap_or_default());
+            let what = format!("set the IO limits of volume {volume}{on}");
+            let sdc = sdc.unwrap_or_default();
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
             let volume = mdm_write!(session, &what, Admin.limit_mapping(request))?;
@@ -435,7 +436,8 @@ async fn resize(
     let current = find(session, Freshness::Linearizable, "resize", &name).await?;
     let before = current.size_bytes;
     let size = size.resolve(before);
-    let (old, new) = (format_size(before), format_size(size));
+    let old = format_size(before);
+    let new = format_size(size);
     let what = format!("resize volume {name}");
     let wait = wait.then(|| attach::SizeWait::new(env, &what)).transpose()?;
     let volume = if size < before {

@@ -92,7 +92,8 @@ async fn start_move(
     request: MoveVolumeRequest,
     wait: bool,
 ) -> Result<(), Failure> {
-    let (name, started) = (request.volume.clone(), Instant::now());
+    let name = request.volume.clone();
+    let started = Instant::now();
     let is_flatten = request.pool.is_empty();
     let mut bar = Progress::new(if is_flatten { "flatten" } else { "move" }, Unit::Bytes);
     // Starting the move changes the volume's tree, so its usage is incomplete until the servers count again.

@@ -84,7 +84,8 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         rewrapped.insert(volume.wrapped_key.clone(), new);
     }
     let rewrapped: Vec<_> = rewrapped.into_iter().map(|(old, new)| RewrappedKey { old, new }).collect();
-    let (mut count, changing) = (0, if args.dry_run { session.dry_run() } else { session.clone() });
+    let mut count = 0;
+    let changing = if args.dry_run { session.dry_run() } else { session.clone() };
     for batch in rewrapped.chunks(MAX_REWRAPPED_KEYS) {
         let request = RewrapKeysRequest { request: None, keys: batch.to_vec() };
         let unfinished =
@@ -156,7 +157,8 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
         Failure::new(Exit::Conflict, format!("none of the given keys opens {what}"))
             .remedy("put the old key below the new one in --key-file, or name it with --old-key-file")
     };
-    let (mut volume_keys, mut trees) = (Vec::new(), BTreeSet::new());
+    let mut volume_keys = Vec::new();
+    let mut trees = BTreeSet::new();
     for name in &args.volumes {
         let volume = find(session, FRESH, "rotate the key of", name).await?;
         if volume.wrapped_key.is_empty() {
@@ -182,7 +184,8 @@ async fn select(session: &Session, args: &Args, keys: &Keys<'_>) -> Result<Vec<V
 /// Fails if a client that has one of the volumes mapped has not reported the new key, and so would lose access.
 async fn check_clients(session: &Session, volumes: &[&Volume], new: &ClientKey) -> Result<(), Failure> {
     let mut lacking: BTreeSet<u32> = volumes.iter().flat_map(|it| &it.mappings).map(|it| it.sdc_id).collect();
-    let (what, started) = ("ask which keys the clients hold for volume encryption", Instant::now());
+    let what = "ask which keys the clients hold for volume encryption";
+    let started = Instant::now();
     loop {
         let clients = mdm_read!(session, what, FRESH, VolumeKeys.list_client_keys(ListClientKeysRequest {}))?.clients;
         for client in clients.iter().filter(|client| client.fingerprints.contains(&new.fingerprint())) {

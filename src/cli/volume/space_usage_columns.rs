@@ -11,7 +11,8 @@ use crate::{
 
 /// Adds the columns for a volume's allocated space. The MDM fills in these figures only when it lists volumes.
 pub(in crate::cli) fn with_allocation(record: Record, volume: &Volume) -> Record {
-    let (allocated, freed) = (volume.allocated_bytes.map(Value::Bytes), volume.reclaimable_bytes.map(Value::Bytes));
+    let allocated = volume.allocated_bytes.map(Value::Bytes);
+    let freed = volume.reclaimable_bytes.map(Value::Bytes);
     if volume.snapshot_of == 0 {
         record.column("allocated_bytes", "ALLOCATED", allocated).detail("reclaimable_bytes", "DELETING FREES", freed)
     } else {
@@ -27,7 +28,8 @@ pub(in crate::cli) async fn with_usage(
     fresh: Freshness,
     volume: &Volume,
 ) -> Result<Record, Failure> {
-    let (what, request) = (format!("show volume {}", volume.name), VolumeUsageRequest { volume: volume.name.clone() });
+    let what = format!("show volume {}", volume.name);
+    let request = VolumeUsageRequest { volume: volume.name.clone() };
     let usage = match fresh {
         Freshness::Stale => None,
         Freshness::Linearizable => Some(mdm_read!(session, &what, fresh, Snapshots.usage(request))?),

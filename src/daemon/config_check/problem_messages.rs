@@ -72,14 +72,16 @@ pub(in crate::daemon) fn deserialize_table<T: DeserializeOwned>(
     table: &Table,
     source: &KeyLines,
 ) -> Result<T, Vec<Problem>> {
-    let (mut rest, mut problems) = (Value::Table(table.clone()), Vec::new());
+    let mut rest = Value::Table(table.clone());
+    let mut problems = Vec::new();
     while problems.len() < MAX_PROBLEMS {
         let error = match serde_path_to_error::deserialize(rest.clone()) {
             Ok(value) if problems.is_empty() => return Ok(value),
             Ok(_) => break,
             Err(error) => error,
         };
-        let (path, message) = (error.path().iter().collect::<Vec<_>>(), error.inner().message());
+        let path = error.path().iter().collect::<Vec<_>>();
+        let message = error.inner().message();
         let key = if path.is_empty() { String::new() } else { error.path().to_string() };
         if let Some(missing) = message.strip_prefix("missing field ") {
             // Report a missing key only as the first problem: after others, it may just be misspelt, or have been taken

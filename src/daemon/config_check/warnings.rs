@@ -64,7 +64,8 @@ fn paths(settings: &Settings) -> Vec<Warning> {
 }
 
 fn ports(settings: &Settings) -> Vec<Warning> {
-    let (mut found, mut taken) = (Vec::new(), BTreeMap::new());
+    let mut found = Vec::new();
+    let mut taken = BTreeMap::new();
     for (key, endpoint) in PORTS.into_iter().filter_map(|port| settings.listener(port)) {
         found.extend(unreachable_name(&endpoint).map(|why| (key.clone(), why)));
         if let Some(other) = taken.insert(endpoint.clone(), key.clone()).filter(|_| endpoint.port() != 0) {

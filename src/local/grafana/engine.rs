@@ -66,7 +66,8 @@ impl Engine {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let (verb, why) = (arguments.first().unwrap_or(&""), one_line(&String::from_utf8_lossy(&output.stderr)));
+        let verb = arguments.first().unwrap_or(&"");
+        let why = one_line(&String::from_utf8_lossy(&output.stderr));
         Err(Failure::new(Exit::Failed, format!("`{program} {verb}` failed ({})", why.trim())))
     }
 }

@@ -68,7 +68,8 @@ mod tests {
 
     #[test]
     fn every_dashboard_and_the_alert_rules_are_written_unchanged() {
-        let (out, deploy) = (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy"));
+        let out = tempfile::tempdir().unwrap();
+        let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
         dashboards(&DashboardsArgs { dir: out.path().join("new") }).unwrap();
         let sources = fs::read_dir(deploy.join("grafana")).unwrap().map(|entry| entry.unwrap().path());
         for source in sources.chain([deploy.join("prometheus/pflex-rules.yml")]) {

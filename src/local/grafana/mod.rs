@@ -124,7 +124,8 @@ impl Containers {
                 failure.remedy("if Grafana's port is taken, name another, as in `pflex up --grafana 3001`")
             })?;
         }
-        let (deadline, [grafana, store]) = (Instant::now() + timeout, self.names());
+        let deadline = Instant::now() + timeout;
+        let [grafana, store] = self.names();
         self.wait(&store, &self.store, "/health", deadline).await?;
         self.wait(&grafana, &self.grafana, "/api/health", deadline).await
     }
@@ -235,7 +236,8 @@ mod tests {
 
     #[test]
     fn the_store_the_data_source_and_the_dashboards_expect_the_export_interval() {
-        let (dir, interval) = (tempfile::tempdir().unwrap(), format!("{EXPORT_SECONDS}s"));
+        let dir = tempfile::tempdir().unwrap();
+        let interval = format!("{EXPORT_SECONDS}s");
         files::write_for_containers(dir.path()).unwrap();
         let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap();
         assert!(STORE_FLAGS.contains(&format!("-search.latencyOffset={interval}").as_str()));

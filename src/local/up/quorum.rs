@@ -124,7 +124,8 @@ impl Up {
     }
 
     async fn add(&mut self, mdm: Process, addition: Addition, deadline: Instant) -> Result<(), Failure> {
-        let (api, session) = (self.layout.port(mdm, "client API"), self.session.clone());
+        let api = self.layout.port(mdm, "client API");
+        let session = self.session.clone();
         let new = AddNodeRequest {
             id: mdm.number.into(),
             api_address: api.to_string(),

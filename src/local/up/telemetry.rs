@@ -16,7 +16,8 @@ impl Up {
     /// leaves the cluster as it was.
     pub(super) async fn start_grafana(&self) -> Result<bool, Failure> {
         let containers = |grafana: Grafana| grafana.containers(&self.layout, &self.cluster_file);
-        let (former, wanted) = (self.former_grafana, self.cluster_file.grafana);
+        let former = self.former_grafana;
+        let wanted = self.cluster_file.grafana;
         let removed = match (former, wanted) {
             (Some(former), None) => containers(former).wipe(),
             (Some(former), Some(wanted)) if former != wanted => containers(former).stop(),

@@ -46,8 +46,8 @@ pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, tr
 
 /// Catches a mistyped pool before the disk is formatted.
 async fn check_pool(session: &Session, server: &str, pool: &str) -> Result<(), Failure> {
-    let (named, fresh) =
-        (|name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false }, Freshness::Linearizable);
+    let named = |name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false };
+    let fresh = Freshness::Linearizable;
     let pools = mdm_read!(session, &format!("find pool {pool}"), fresh, Admin.list_pools(named(pool)))?.pools;
     let servers = mdm_read!(session, &format!("find server {server}"), fresh, Admin.list_sds(named(server)))?.sds;
     let domain = servers.into_iter().find_map(|row| row.sds).map(|sds| sds.domain_id);
@@ -69,7 +69,8 @@ impl Addition {
     ) -> Result<Self, Failure> {
         preflight::check_size_applies(named, size)?;
         server.check_not_started_by_hand().await?;
-        let (mut entries, mut unknown) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut unknown = Vec::new();
         for disk in named {
             match server.configured_path(disk)? {
                 Some(path) => entries.extend(server.entry(&path)?.map(|entry| (path, entry))),
@@ -78,7 +79,8 @@ impl Addition {
         }
         let new = preflight::new_devices(&server.installation, &unknown, size)?;
         preflight::check_cluster(&new, server.installation.cluster())?;
-        let (stats, mut config) = (server.stats().await.unwrap_or_default(), server.file.clone());
+        let stats = server.stats().await.unwrap_or_default();
+        let mut config = server.file.clone();
         for path in new {
             if let Some(id) = device_on(&path).map(|device| device.device.0).filter(|id| serves(&stats, *id)) {
                 let why = format!("{} is a copy of device {id}, or another path to it", path.display());
@@ -157,7 +159,8 @@ async fn wait_until_in_service(
     loop {
         // An old failure or refusal stays during the reload.
         let is_final = server.has_finished(reload).await;
-        let (stats, device) = (server.stats().await.unwrap_or_default(), device_on(path));
+        let stats = server.stats().await.unwrap_or_default();
+        let device = device_on(path);
         let open = device.and_then(|device| stats.devices.iter().find(|open| open.device_id == device.device.0));
         match (refusal(&stats, path), open) {
             (None, Some(open)) if open.failed && is_final => {

@@ -34,7 +34,8 @@ pub(super) fn set(text: &str, path: &Path, entry: Option<Table>) -> Result<Strin
 
 /// Returns the text in which these located entries have the paths of their disks.
 pub(super) fn rename(text: &str, located: &[&DeviceFile]) -> Result<String, toml::de::Error> {
-    let (config, mut text) = (text.parse()?, text.to_owned());
+    let config = text.parse()?;
+    let mut text = text.to_owned();
     // All go before any returns, because two disks may have swapped their names.
     for device in located {
         text = set(&text, device.configured_path(), None)?;

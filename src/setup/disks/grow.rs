@@ -60,7 +60,8 @@ pub(in crate::setup) fn grow(GrowArgs { disks, device_size, dir }: GrowArgs, opt
 }
 
 async fn reload(server: &LocalServer, timeout: Duration) -> Result<(), Failure> {
-    let (reload, deadline) = (server.reload().await?, Instant::now() + timeout);
+    let reload = server.reload().await?;
+    let deadline = Instant::now() + timeout;
     while !server.has_finished(reload).await {
         if Instant::now() > deadline {
             let why = format!("the server has not finished after {}", format_duration(timeout));
@@ -108,7 +109,9 @@ impl Growth {
 
     /// Says what the reload has done, according to the superblock.
     fn report(&self, server: &LocalServer) -> Result<(), Failure> {
-        let (path, id, before) = (self.path.display(), self.before.device, self.before.geometry.total_bytes());
+        let path = self.path.display();
+        let id = self.before.device;
+        let before = self.before.geometry.total_bytes();
         let Some(now) = device_on(&self.path).map(|device| device.geometry).filter(|it| self.size.unused_by(*it) == 0)
         else {
             let why = format!("the server has not grown {path}");

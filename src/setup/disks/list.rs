@@ -126,7 +126,8 @@ impl Host {
     }
 
     fn describe(&self, path: PathBuf) -> (State, Record) {
-        let (block, configured) = (BlockDevice::at(&path), self.configured_path(&path));
+        let block = BlockDevice::at(&path);
+        let configured = self.configured_path(&path);
         let path = configured.cloned().unwrap_or_else(|| survey::stable_path(path));
         let content = match block.as_ref().and_then(BlockDevice::obstacle) {
             Some(why) => Err(why),
@@ -146,8 +147,8 @@ impl Host {
             Err(why) => (State::Unusable, why),
         };
         let size = block.map(|disk| disk.size()).or_else(|| Some(fs::metadata(&path).ok()?.len()));
-        let (disk, text) =
-            (PhysicalDisk::behind(&path), |text: &str| Some(text.to_owned()).filter(|it| !it.is_empty()));
+        let disk = PhysicalDisk::behind(&path);
+        let text = |text: &str| Some(text.to_owned()).filter(|it| !it.is_empty());
         let record = Record::new(path.display())
             .column("path", "PATH", path.display().to_string())
             .column("size_bytes", "SIZE", size.map(Value::Bytes))
@@ -183,7 +184,8 @@ impl Host {
     }
 
     fn judge_device(&self, device: &Superblock, block: Option<&BlockDevice>) -> (State, String) {
-        let (cluster, owner) = (device.cluster, self.owner(device));
+        let cluster = device.cluster;
+        let owner = self.owner(device);
         let is_ours = self.cluster == Some(cluster) || owner.is_some();
         let unusable = |why: &str| (State::Unusable, why.to_owned());
         if !is_ours && self.cluster.is_some() {

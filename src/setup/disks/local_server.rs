@@ -45,7 +45,8 @@ impl LocalServer {
             return Err(Failure::new(Exit::NotFound, why)
                 .remedy("set one up with `pflex setup join --device DISK`, or give its --dir"));
         }
-        let (settings, tls) = (installation.settings(Role::Sds)?, TlsContext::plaintext());
+        let settings = installation.settings(Role::Sds)?;
+        let tls = TlsContext::plaintext();
         if let Some(dir) = settings.tls_dir() {
             tls.trust_ca(dir).map_err(|error| Failure::new(Exit::Failed, error.to_string()))?;
         }

@@ -50,7 +50,8 @@ pub(in crate::setup) fn replace(
     let ReplaceArgs { old: RemoveArgs { old, confirm, dir, target }, new, device_size } = args;
     block_on(async {
         let removal = Removal::find(local_server(dir, confirm.dry_run)?, old, &top.merge(target), trace).await?;
-        let (server, lock) = (&removal.server, removal.server.installation.lock()?);
+        let server = &removal.server;
+        let lock = removal.server.installation.lock()?;
         // An id that is gone is a typing error, unless an earlier run has added the new disk.
         if removal.device.is_none() && removal.path()?.is_none() && server.configured_path(&new)?.is_none() {
             return Err(removal.not_found());
@@ -111,7 +112,8 @@ impl Removal {
     async fn find(server: LocalServer, old: String, target: &Target, trace: Trace) -> Result<Self, Failure> {
         let session = server.session(target, trace)?;
         let mut removal = Self { server, session, device: None, old };
-        let (id, path) = (removal.old.parse::<u32>().ok(), Path::new(&removal.old));
+        let id = removal.old.parse::<u32>().ok();
+        let path = Path::new(&removal.old);
         let mut named = removal.devices().await?;
         named.retain(|device| id.map_or_else(|| is_same_device(Path::new(&device.path), path), |id| id == device.id));
         if let [one, other, ..] = named.as_slice() {
@@ -162,7 +164,8 @@ impl Removal {
 
     async fn check_distinct(&self, new: &Path) -> Result<(), Failure> {
         let has_old_path = self.path()?.is_some_and(|path| is_same_device(&path, new));
-        let (found, stats) = (device_on(new), self.server.stats().await.unwrap_or_default());
+        let found = device_on(new);
+        let stats = self.server.stats().await.unwrap_or_default();
         let is_old = |old: &Device| found.is_some_and(|found| found.uuid.as_bytes()[..] == old.uuid[..]);
         if self.device.as_ref().map_or(has_old_path, is_old) {
             return Err(Failure::new(Exit::Usage, format!("{} is the disk to be replaced", new.display())));
@@ -182,7 +185,8 @@ impl Removal {
             drain::wait(&self.session, &target, reply, options.timeout).await.map_err(again)?;
         }
         let _lock = self.server.installation.lock()?;
-        let (id, devices) = (self.device.as_ref().map(|device| device.id), self.devices().await?);
+        let id = self.device.as_ref().map(|device| device.id);
+        let devices = self.devices().await?;
         // The path may be another disk's by now.
         let others = devices.iter().filter(|device| Some(device.id) != id).map(|device| Path::new(&device.path));
         let path = self.path()?.filter(|path| !others.chain(new).any(|other| is_same_device(other, path)));
@@ -191,8 +195,8 @@ impl Removal {
             self.server.set_entry(path, None)?;
         }
         if let Some(device_id) = id {
-            let (what, request) =
-                (format!("remove device {device_id}"), RemoveDeviceRequest { request: None, device_id });
+            let what = format!("remove device {device_id}");
+            let request = RemoveDeviceRequest { request: None, device_id };
             if let Err(failure) = mdm_write!(self.session, &what, Topology.remove_device(request)) {
                 // The drain may have been cancelled at the last moment.
                 path.iter().try_for_each(|path| self.server.set_entry(path, entry.clone()))?;

@@ -67,7 +67,8 @@ impl BlockDevice {
     /// Returns why it is unusable, as far as that shows without opening it.
     pub(super) fn obstacle(&self) -> Option<String> {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
-        let (mounts, swaps) = (read("/proc/self/mountinfo"), read("/proc/swaps"));
+        let mounts = read("/proc/self/mountinfo");
+        let swaps = read("/proc/swaps");
         let partitions = self.partitions();
         let used = std::iter::once(self).chain(&partitions).find_map(|part| {
             let subject = if part.0 == self.0 { "it".to_owned() } else { format!("its partition {}", part.name()) };
@@ -79,7 +80,8 @@ impl BlockDevice {
     }
 
     fn user(&self, mounts: &str, swaps: &str) -> Option<String> {
-        let (number, node) = (attribute(&self.0, "dev"), self.node().display().to_string());
+        let number = attribute(&self.0, "dev");
+        let node = self.node().display().to_string();
         // btrfs has a device number of its own, so only its source names the disk.
         let mut mounts = mounts.lines().map(|mount| mount.split(' ').collect::<Vec<_>>());
         let mount = mounts.find(|fields| fields.get(2) == Some(&number.as_str()) || fields.contains(&node.as_str()));
@@ -152,7 +154,8 @@ mod tests {
     #[test]
     fn the_link_with_model_serial_number_and_namespace_is_preferred() {
         let dir = tempfile::tempdir().unwrap();
-        let (links, disk) = (dir.path().join("by-id"), dir.path().join("disk"));
+        let links = dir.path().join("by-id");
+        let disk = dir.path().join("disk");
         fs::create_dir(&links).unwrap();
         fs::write(&disk, "").unwrap();
         std::os::unix::fs::symlink(dir.path(), links.join("nvme-Another_Disk_With_A_Long_Name")).unwrap();

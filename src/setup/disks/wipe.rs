@@ -87,7 +87,8 @@ async fn need_for(
     let tls = TlsContext::plaintext();
     // Any other cluster would truthfully say that it does not know the device.
     let members = Members { cluster: Some(device.cluster), ..target.members(&tls)? };
-    let (session, fresh) = (Session::for_members(members, timeout, trace, &tls), Freshness::Linearizable);
+    let session = Session::for_members(members, timeout, trace, &tls);
+    let fresh = Freshness::Linearizable;
     if fetch_status(&session, fresh).await?.recovering {
         return Ok(Some("its cluster is recovering, and may not know yet that it needs the device".to_owned()));
     }
@@ -98,7 +99,8 @@ async fn need_for(
 
 /// The start goes last: an interrupted wipe then leaves a device, which can be wiped again.
 fn zero(file: &mut File) -> io::Result<()> {
-    let (end, zeros) = (file.seek(SeekFrom::End(0))?, vec![0; FRONT_BYTES]);
+    let end = file.seek(SeekFrom::End(0))?;
+    let zeros = vec![0; FRONT_BYTES];
     file.write_all_at(&zeros[..END_BYTES], end.saturating_sub(END_BYTES as u64))?;
     file.sync_all()?;
     file.write_all_at(&zeros, 0)?;

@@ -51,12 +51,14 @@ impl Driver {
 
     pub(crate) fn start_with(cluster: &Cluster, mdms: u16, key_file: Option<PathBuf>, tls: Option<PathBuf>) -> Self {
         let mdm = (0..mdms).map(|n| cluster.at(8001 + 10 * n).to_string().parse().unwrap()).collect();
-        let (cluster, dir) = (ClusterOptions { mdm, tls, key_file }, tempfile::tempdir().unwrap());
+        let cluster = ClusterOptions { mdm, tls, key_file };
+        let dir = tempfile::tempdir().unwrap();
         let plugin = Plugin::start(dir.path().join("csi.sock"), |server, shutdown| {
             controller::run(controller::Options { server, cluster }, shutdown)
         });
         let channel = plugin.channel();
-        let (controller, groups) = (ControllerClient::new(channel.clone()), GroupControllerClient::new(channel));
+        let controller = ControllerClient::new(channel.clone());
+        let groups = GroupControllerClient::new(channel);
         Self { controller, groups, _plugin: plugin, _dir: dir }
     }
 
@@ -88,12 +90,14 @@ impl Driver {
     }
 
     pub(crate) async fn unpublish(&self, id: &str, node: &str) -> Result<(), Status> {
-        let (volume_id, node_id) = (id.into(), node.into());
+        let volume_id = id.into();
+        let node_id = node.into();
         call!(self.controller_unpublish_volume(ControllerUnpublishVolumeRequest { volume_id, node_id })).map(drop)
     }
 
     pub(crate) async fn snapshot(&self, name: &str, source: &str) -> Result<Snapshot, Status> {
-        let (name, source_volume_id) = (name.into(), source.into());
+        let name = name.into();
+        let source_volume_id = source.into();
         Ok(call!(self.create_snapshot(CreateSnapshotRequest { name, source_volume_id }))?.snapshot.unwrap())
     }
 

@@ -61,13 +61,15 @@ pub(super) async fn wait_for_condition(driver: &Driver, id: &str, abnormal: bool
 
 #[tokio::test]
 async fn unpublish_waits_for_a_frozen_server_with_the_only_copy_also_in_a_new_driver() {
-    let (cluster, mode) = (Cluster::start(), Mode::SingleNodeWriter);
+    let cluster = Cluster::start();
+    let mode = Mode::SingleNodeWriter;
     cluster.expect(0, "sdc add sdc2");
     cluster.expect(0, "pool set-copies default 1 --yes --wait");
     // The first terms may name only the server that is frozen below, and count until it has reported later ones.
     io::wait_for_grace(&cluster);
     let driver = Driver::start(&cluster, 1);
-    let (id, other) = (driver.volume("db").await, driver.volume("other").await);
+    let id = driver.volume("db").await;
+    let other = driver.volume("other").await;
     let all_labels: String = (0..16).map(|n| format!(" k{n}=v")).collect();
     cluster.expect(0, &format!("label set volume db{all_labels}"));
     driver.publish(&id, "sdc1", mode).await.unwrap();
@@ -123,8 +125,11 @@ fn content(disk: &mut NbdClient) -> Vec<Vec<u8>> {
 
 #[tokio::test]
 async fn unpublish_does_not_wait_for_a_replaced_server_whose_late_writes_are_undone() {
-    let (cluster, mode) = (Cluster::start_with("--mdm 1 --sds 2 --sdc 2"), Mode::SingleNodeWriter);
-    let (initial, late, new) = (io::block(1), io::block(2), io::block(3));
+    let cluster = Cluster::start_with("--mdm 1 --sds 2 --sdc 2");
+    let mode = Mode::SingleNodeWriter;
+    let initial = io::block(1);
+    let late = io::block(2);
+    let new = io::block(3);
     let driver = Driver::start(&cluster, 1);
     let id = driver.create(request("db", GIB)).await.unwrap().volume_id;
     driver.publish(&id, "sdc1", mode).await.unwrap();

@@ -23,7 +23,8 @@ async fn a_full_pool_refuses_new_volumes_until_one_is_deleted() {
     let is_full = |status: &serde_json::Value| status["reasons"].to_string().contains("it is full");
     io::wait_for_json(&cluster, "status", is_full);
 
-    let (code, words) = (Code::ResourceExhausted, "pool default is full");
+    let code = Code::ResourceExhausted;
+    let words = "pool default is full";
     let expand = async |required_bytes| {
         let capacity_range = Some(CapacityRange { required_bytes, limit_bytes: 0 });
         call!(

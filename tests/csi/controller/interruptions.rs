@@ -11,7 +11,8 @@ use crate::kit::{Cluster, io};
 
 /// Uses the CLI to recreate the state that a killed controller leaves after each step.
 pub(super) async fn unfinished_volumes_are_completed(cluster: &Cluster, driver: &Driver) {
-    let (source, unrelated) = (driver.volume("seed").await, driver.volume("other-seed").await);
+    let source = driver.volume("seed").await;
+    let unrelated = driver.volume("other-seed").await;
     for command in [
         "volume create created --size 16MiB --pool default",
         "volume clone seed cloned",
@@ -59,7 +60,8 @@ async fn each_volume_is_created_once_although_the_leader_and_the_driver_are_kill
     let source = first.volume("source").await;
     let snapshot = first.snapshot("snapshot", &source).await.unwrap().snapshot_id;
     let claim = |n: usize| {
-        let (name, bytes) = (format!("pvc-{n}"), 16 * MIB);
+        let name = format!("pvc-{n}");
+        let bytes = 16 * MIB;
         let request = match n % 6 {
             0 => clone(&name, bytes, &source),
             1..=3 => restore(&name, bytes, &snapshot),

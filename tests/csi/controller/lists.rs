@@ -6,7 +6,8 @@ use tonic::Code;
 use super::driver::*;
 
 pub(super) async fn pages_survive_deletions(driver: &Driver) {
-    let (mut volumes, mut snapshots) = (Vec::new(), Vec::new());
+    let mut volumes = Vec::new();
+    let mut snapshots = Vec::new();
     for n in 0..3 {
         volumes.push(driver.volume(&format!("paged{n}")).await);
         snapshots.push(driver.snapshot(&format!("page{n}"), &volumes[0]).await.unwrap().snapshot_id);
@@ -50,7 +51,8 @@ pub(super) async fn pages_survive_deletions(driver: &Driver) {
 
 pub(super) async fn capacity_follows_the_pool(driver: &Driver) {
     let capacity = async |capability, parameters: &[(&str, &str)]| {
-        let (volume_capabilities, parameters) = (vec![capability], map(parameters));
+        let volume_capabilities = vec![capability];
+        let parameters = map(parameters);
         call!(driver.get_capacity(GetCapacityRequest { volume_capabilities, parameters }))
     };
     let any = || mount("", Mode::Unknown);

@@ -8,7 +8,8 @@ use super::driver::*;
 use crate::kit::Cluster;
 
 pub(super) async fn a_single_node_volume_is_published_to_one_node(cluster: &Cluster, driver: &Driver) {
-    let (id, writer) = (driver.volume("published").await, Mode::SingleNodeWriter);
+    let id = driver.volume("published").await;
+    let writer = Mode::SingleNodeWriter;
     refused(driver.publish(&id, "", writer).await, Code::InvalidArgument, "node id");
     refused(driver.publish(&id, "sdc1", Mode::Unknown).await, Code::InvalidArgument, "access mode");
     refused(driver.publish(&id, "absent", writer).await, Code::NotFound, "no client absent");
@@ -51,7 +52,8 @@ pub(super) async fn limits_apply_to_present_and_future_mappings(cluster: &Cluste
         show(cluster, volume)["mappings"].as_array().unwrap().iter().map(limits).collect()
     };
     let modify = async |id: &str, parameters: &[(&str, &str)]| {
-        let (volume_id, mutable_parameters) = (id.into(), map(parameters));
+        let volume_id = id.into();
+        let mutable_parameters = map(parameters);
         call!(driver.controller_modify_volume(ControllerModifyVolumeRequest { volume_id, mutable_parameters }))
     };
     driver.publish(&id, "sdc1", Mode::MultiNodeMultiWriter).await.unwrap();

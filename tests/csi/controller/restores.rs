@@ -10,7 +10,8 @@ use crate::kit::{Cluster, io, second_pool::add_pool, stderr};
 #[tokio::test]
 async fn a_snapshot_is_restored_into_another_pool() {
     let cluster = Cluster::start();
-    let (_server, driver) = (add_pool(&cluster, "sync", 256 * io::MIB), Driver::start(&cluster, 1));
+    let _server = add_pool(&cluster, "sync", 256 * io::MIB);
+    let driver = Driver::start(&cluster, 1);
     let id = driver.volume("origin").await;
     open(&cluster, &driver, &id, "origin").await.write(0, &io::block(1), true).unwrap();
     let snapshot = driver.snapshot("monday", &id).await.unwrap().snapshot_id;
@@ -37,7 +38,8 @@ async fn a_snapshot_is_restored_into_another_pool() {
 
 #[tokio::test]
 async fn a_deleted_claim_returns_from_a_backup_by_its_name() {
-    let (cluster, target) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let target = tempfile::tempdir().unwrap();
     let driver = Driver::start(&cluster, 1);
     let claim = |volume, name| {
         let owner = [("csi.storage.k8s.io/pvc/namespace", "shop"), ("csi.storage.k8s.io/pvc/name", name)];

@@ -18,7 +18,9 @@ pub(super) async fn snapshots_and_clones_keep_the_data_and_outlive_their_source(
     let mut disk = open(cluster, driver, &id, "origin").await;
     disk.write(0, &io::block(1), true).unwrap();
     let take = async |parameters: &[(&str, &str)]| {
-        let (name, source_volume_id, parameters) = ("monday".into(), id.clone(), map(parameters));
+        let name = "monday".into();
+        let source_volume_id = id.clone();
+        let parameters = map(parameters);
         call!(driver.create_snapshot(CreateSnapshotRequest { name, source_volume_id, parameters }))
     };
     refused(take(&[("protect", "1d")]).await, Code::InvalidArgument, "unknown parameter");
@@ -64,7 +66,9 @@ pub(super) async fn snapshots_and_clones_keep_the_data_and_outlive_their_source(
 pub(super) async fn a_group_is_taken_and_deleted_as_a_whole(cluster: &Cluster, driver: &Driver) {
     let announced = call!(driver.groups.group_controller_get_capabilities(GroupControllerGetCapabilitiesRequest {}));
     assert_eq!(announced.unwrap().capabilities.len(), 1);
-    let (data, log, other) = (driver.volume("data").await, driver.volume("log").await, driver.volume("third").await);
+    let data = driver.volume("data").await;
+    let log = driver.volume("log").await;
+    let other = driver.volume("third").await;
     let create = async |sources: &[&str]| {
         let reply = call!(driver.groups.create_volume_group_snapshot(CreateVolumeGroupSnapshotRequest {
             name: "both".into(),
@@ -74,7 +78,8 @@ pub(super) async fn a_group_is_taken_and_deleted_as_a_whole(cluster: &Cluster, d
         reply.map(|reply| reply.group_snapshot.unwrap())
     };
     let get = async |id: &str, snapshots: &[String]| {
-        let (group_snapshot_id, snapshot_ids) = (id.into(), snapshots.into());
+        let group_snapshot_id = id.into();
+        let snapshot_ids = snapshots.into();
         call!(
             driver.groups.get_volume_group_snapshot(GetVolumeGroupSnapshotRequest { group_snapshot_id, snapshot_ids })
         )

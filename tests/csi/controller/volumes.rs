@@ -67,7 +67,8 @@ pub(super) async fn bad_requests_are_refused_and_create_nothing(cluster: &Cluste
 }
 
 pub(super) async fn encryption_needs_the_right_key(cluster: &Cluster, driver: &Driver) {
-    let (right, wrong) = ("a".repeat(64), "b".repeat(64));
+    let right = "a".repeat(64);
+    let wrong = "b".repeat(64);
     let keyed = |key: &str, request| CreateVolumeRequest { secrets: map(&[("key", key)]), ..request };
     let encrypted = |request| with(&[("encrypted", "true")], request);
     let secret = || request("secret", MIB);

@@ -18,7 +18,8 @@ fn write_key(path: &Path, key: &str) {
 fn only_the_claims_own_secret_opens_a_volume_and_no_key_is_left_behind() {
     let Some(node) = Node::start() else { return };
     let [placeholder, right, wrong] = ["0", "a", "b"].map(|digit| digit.repeat(64));
-    let (key_file, config) = (node.path("keys/volumes.key"), node.host.dir().join("sdc1/config.toml"));
+    let key_file = node.path("keys/volumes.key");
+    let config = node.host.dir().join("sdc1/config.toml");
     write_key(&key_file, &placeholder);
     std::os::unix::fs::chown(node.path("keys"), Some(65532), Some(65532)).unwrap();
     fs::write(&config, format!("volume_key_file = {key_file:?}\n{}", fs::read_to_string(&config).unwrap())).unwrap();

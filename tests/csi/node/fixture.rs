@@ -120,7 +120,8 @@ impl Node {
 
     /// Makes the plugin run a shell script in place of a program. `$REAL` is that program.
     pub(super) fn replace_tool(&self, program: &str, script: &str) {
-        let (file, real) = (self.path("bin").join(program), sh(&format!("command -v {program}")));
+        let file = self.path("bin").join(program);
+        let real = sh(&format!("command -v {program}"));
         fs::write(&file, format!("#!/bin/sh\nREAL={real}\ncd {}\n{script}\n", self.dir.path().display())).unwrap();
         fs::set_permissions(file, PermissionsExt::from_mode(0o755)).unwrap();
     }
@@ -143,7 +144,8 @@ impl Node {
     pub(super) fn claim(&self, name: &str, kind: &'static str) -> Claim {
         let cluster = eventually("the client answers", || pflex_attach::sdc_socket::identify(&self.client_dir()).ok());
         let id = format!("{}:{}", cluster.cluster_id, self.host.json(&format!("volume show {name} -o json"))["id"]);
-        let (staging, mode) = (self.path(&format!("kubelet/staging/{name}")), Mode::SingleNodeMultiWriter);
+        let staging = self.path(&format!("kubelet/staging/{name}"));
+        let mode = Mode::SingleNodeMultiWriter;
         fs::create_dir_all(staging.parent().unwrap()).unwrap();
         // A stale mount may be there, and `create_dir_all` would `stat` it, which fails on XFS that has shut down.
         fs::create_dir(&staging).unwrap_or_else(|error| assert_eq!(error.kind(), std::io::ErrorKind::AlreadyExists));
@@ -192,7 +194,8 @@ impl Node {
     }
 
     pub(super) fn unstage(&self, claim: &Claim) -> Result<(), Status> {
-        let (volume_id, staging_target_path) = (claim.id.clone(), text(&claim.staging));
+        let volume_id = claim.id.clone();
+        let staging_target_path = text(&claim.staging);
         let request = pb::NodeUnstageVolumeRequest { volume_id, staging_target_path };
         self.call(async |mut plugin| plugin.node_unstage_volume(request).await).map(drop)
     }
@@ -217,7 +220,8 @@ impl Node {
     }
 
     pub(super) fn stats(&self, claim: &Claim, path: &Path) -> Result<pb::NodeGetVolumeStatsResponse, Status> {
-        let (volume_id, volume_path) = (claim.id.clone(), text(path));
+        let volume_id = claim.id.clone();
+        let volume_path = text(path);
         let request = pb::NodeGetVolumeStatsRequest { volume_id, volume_path, ..Default::default() };
         self.call(async |mut plugin| plugin.node_get_volume_stats(request).await)
     }
@@ -234,8 +238,8 @@ impl Node {
 
     /// The mount points in the node's directories, newest first.
     pub(super) fn mounts(&self) -> Vec<String> {
-        let (table, dir) =
-            (fs::read_to_string("/proc/self/mountinfo").unwrap(), self.dir.path().canonicalize().unwrap());
+        let table = fs::read_to_string("/proc/self/mountinfo").unwrap();
+        let dir = self.dir.path().canonicalize().unwrap();
         let paths = table.lines().rev().filter_map(|line| Some(line.split(' ').nth(4)?.replace("\\040", " ")));
         paths.filter(|path| Path::new(path).starts_with(&dir)).collect()
     }
@@ -281,7 +285,8 @@ impl Claim {
     }
 
     fn capability(&self) -> pb::VolumeCapability {
-        let (fs_type, mount_flags) = (self.kind.to_owned(), self.options.clone());
+        let fs_type = self.kind.to_owned();
+        let mount_flags = self.options.clone();
         let access_type = match self.kind {
             "block" => capability::AccessType::Block(capability::BlockVolume {}),
             _ => capability::AccessType::Mount(capability::MountVolume { fs_type, mount_flags, ..Default::default() }),

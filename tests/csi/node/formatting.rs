@@ -30,7 +30,8 @@ fn release_mkfs(node: &Node) {
 #[test]
 fn a_volume_with_data_is_never_formatted() {
     let Some(node) = Node::start() else { return };
-    let (far, last) = (node.create("far", "2560MiB", "ext4"), 2560 * MIB - BLOCK);
+    let far = node.create("far", "2560MiB", "ext4");
+    let last = 2560 * MIB - BLOCK;
     disk_of(&node.host, "far").write(last, &block(9), true).unwrap();
     refused(node.stage(&far), Code::FailedPrecondition, "holds data");
     expect_block(&mut disk_of(&node.host, "far"), last, 9);

@@ -32,7 +32,8 @@ fn file_systems_are_staged_published_measured_and_grown() {
         let before = node.stats(&claim, &pod).unwrap();
         write_data(&pod, &"x".repeat(MIB as usize)).unwrap();
         let after = node.stats(&claim, &pod).unwrap();
-        let (bytes, inodes) = (after.usage[0], after.usage[1]);
+        let bytes = after.usage[0];
+        let inodes = after.usage[1];
         assert!(bytes.used >= before.usage[0].used + mib(1) && bytes.used + bytes.available <= bytes.total);
         assert_eq!((inodes.unit(), inodes.used), (pb::volume_usage::Unit::Inodes, before.usage[1].used + 1));
         assert!(!after.volume_condition.unwrap().abnormal);
@@ -222,7 +223,8 @@ fn bad_input_and_conflicts_get_the_codes_of_the_specification() {
     node.assert_clean();
 
     node.stage(&claim).unwrap();
-    let (block, other) = (with(&|claim| claim.kind = "block"), node.create("other", "16MiB", "ext4"));
+    let block = with(&|claim| claim.kind = "block");
+    let other = node.create("other", "16MiB", "ext4");
     refused(node.publish(&claim, "unshared/pod", false), Code::FailedPrecondition, "csi.kubeletDir");
     let elsewhere = with(&|claim| claim.staging = other.staging.clone());
     refused(node.stage(&block), Code::AlreadyExists, "already staged");

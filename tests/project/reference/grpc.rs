@@ -38,7 +38,8 @@ const MEMBERS: i32 = 2;
 #[test]
 fn the_page_is_up_to_date() {
     let files = FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap().file;
-    let (mut services, mut types) = (BTreeMap::new(), BTreeMap::new());
+    let mut services = BTreeMap::new();
+    let mut types = BTreeMap::new();
     for file in &files {
         let root = Place { file, path: Vec::new() };
         services.extend(root.each(FILE_SERVICES, &file.service).map(|(place, it)| (it.name(), (place, it))));
@@ -48,7 +49,9 @@ fn the_page_is_up_to_date() {
         }
     }
 
-    let (mut index, mut sections, mut internal) = (Vec::new(), String::new(), Vec::new());
+    let mut index = Vec::new();
+    let mut sections = String::new();
+    let mut internal = Vec::new();
     let mut wanted = vec!["ErrorCause".to_owned()];
     for (name, (place, service)) in &services {
         match service_section(place, service, &mut wanted) {
@@ -118,7 +121,8 @@ fn service_section<'a>(
     service: &'a ServiceDescriptorProto,
     wanted: &mut Vec<String>,
 ) -> Option<String> {
-    let (mut rows, mut internal) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut internal = Vec::new();
     for (at, method) in place.each(MEMBERS, &service.method) {
         let role = match roles::required_access(&format!("/pflex.v1.{}/{}", service.name(), method.name())).unwrap() {
             RequiredAccess::Public => "none",
@@ -150,7 +154,8 @@ fn service_section<'a>(
 }
 
 fn add_message<'a>(types: &mut BTreeMap<String, Type>, scope: &str, place: &Place<'a>, message: &'a DescriptorProto) {
-    let (name, mut refers_to) = (format!("{scope}{}", message.name()), Vec::new());
+    let name = format!("{scope}{}", message.name());
+    let mut refers_to = Vec::new();
     let mut type_of = |field: &FieldDescriptorProto| match local_name(field.type_name()) {
         "" => field.r#type().as_str_name().trim_start_matches("TYPE_").to_lowercase(),
         other => {

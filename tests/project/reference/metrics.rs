@@ -23,7 +23,8 @@ fn the_page_is_up_to_date() {
 fn names_and_units_are_well_formed() {
     let mut series = BTreeSet::new();
     for instrument in tables().iter().flat_map(|table| table.instruments) {
-        let (name, unit) = (instrument.name, instrument.unit);
+        let name = instrument.name;
+        let unit = instrument.unit;
         let is_name = |text: &str| {
             let part = |part: &str| {
                 part.starts_with(|c: char| c.is_ascii_lowercase())

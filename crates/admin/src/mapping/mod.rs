@@ -109,13 +109,15 @@ impl Admin {
     /// revoked by `log_time_ms`; 0 means now.
     async fn await_servers(&self, volume_id: u64, left: Duration, log_time_ms: u64) {
         let mut request = pb::AwaitRevocationRequest { volume_id, revision: 0, log_time_ms };
-        let (has_grace, mut has_explained) = (watch::Sender::new(true), false);
+        let has_grace = watch::Sender::new(true);
+        let mut has_explained = false;
         let confirmation = async {
             loop {
                 match mdm_read!(self, Properties.await_revocation(request)) {
                     Ok(reply) if reply.waiting_for.is_empty() => return,
                     Ok(reply) => {
-                        (request.revision, request.log_time_ms) = (reply.revision, reply.log_time_ms);
+                        request.revision = reply.revision;
+                        request.log_time_ms = reply.log_time_ms;
                         has_grace.send_replace(reply.grace.is_some());
                         if let Some(why) = reply.grace.filter(|why| !why.is_empty() && !has_explained) {
                             tracing::warn!("{why}");

@@ -118,7 +118,8 @@ impl Repository {
         let mut names = self.record_names(RecordKind::Summary).await?;
         names.retain(|name| ids.binary_search(&name.backup).is_ok());
         names.extend(self.abandoned_manifests(ABANDONED_AFTER_MS).await?);
-        let (mut finished, mut freed_bytes) = (self.finish_deletions(&names).await, 0);
+        let mut finished = self.finish_deletions(&names).await;
+        let mut freed_bytes = 0;
         if finished.as_ref().is_err_and(|error| error.kind() == ErrorKind::Full) {
             freed_bytes = self.free_without_writing(&names, cleanup).await?;
             finished = self.finish_deletions(&names).await;
@@ -203,7 +204,8 @@ impl Repository {
 
     /// Returns the ids of their backups.
     async fn remove_abandoned_markers(&self, cleanup: &Cleanup) -> Result<BTreeSet<String>> {
-        let (mut writers, mut ids) = (BTreeMap::<RecordName, (u64, Vec<String>)>::new(), BTreeSet::new());
+        let mut writers = BTreeMap::<RecordName, (u64, Vec<String>)>::new();
+        let mut ids = BTreeSet::new();
         let collect = |object: ListedObject| {
             if let Some(name) = writer_of(&object) {
                 let (time, keys) = writers.entry(name).or_default();

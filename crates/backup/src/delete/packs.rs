@@ -73,7 +73,8 @@ impl Repository {
     }
 
     async fn remove_packs(&self, garbage: Candidates) -> Result<u64> {
-        let (mut freed_bytes, mut keys) = (0, Vec::new());
+        let mut freed_bytes = 0;
+        let mut keys = Vec::new();
         for (backup, packs) in garbage.0 {
             for (pack, bytes) in packs {
                 freed_bytes += bytes;

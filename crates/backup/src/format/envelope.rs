@@ -29,7 +29,8 @@ pub(crate) fn open(key: Option<&RepositoryKey>, object: &str, sealed: &[u8]) -> 
     match (content.ok_or_else(|| damaged("is corrupt (checksum mismatch)"))?, key) {
         ([VERSION, 0, payload @ ..], None) => Ok(Bytes::copy_from_slice(payload)),
         ([VERSION, 1, rest @ ..], Some(key)) if rest.len() >= SALT_BYTES => {
-            let (salt, mut payload) = (&rest[..SALT_BYTES], rest[SALT_BYTES..].to_vec());
+            let salt = &rest[..SALT_BYTES];
+            let mut payload = rest[SALT_BYTES..].to_vec();
             let length = key.for_object(object, salt).open(0, &mut payload);
             payload.truncate(length.ok_or_else(|| damaged("was altered, or encrypted with another key"))?);
             Ok(payload.into())

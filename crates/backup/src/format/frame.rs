@@ -47,7 +47,8 @@ pub(crate) fn encode(raw: Bytes, is_encrypted: bool) -> EncodedFrame {
 /// Joins the payloads of frames to the content of pack `object`.
 pub(crate) fn seal_pack(key: Option<&RepositoryKey>, object: &str, payloads: Vec<Bytes>) -> Content {
     let Some(key) = key.map(|key| key.for_object(object, &[])) else { return Content::new(payloads) };
-    let (mut pieces, mut offset) = (Vec::new(), 0);
+    let mut pieces = Vec::new();
+    let mut offset = 0;
     for payload in payloads {
         let mut payload = BytesMut::from(payload);
         let tag = key.seal(offset, &mut payload);

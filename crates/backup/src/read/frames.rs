@@ -77,13 +77,15 @@ impl FrameReader {
         {
             return Err(Error::damaged(format!("the index has an invalid reference to object {object}")));
         }
-        let (mut position, end) = (u64::from(frames[0].offset), frames[frames.len() - 1].end());
+        let mut position = u64::from(frames[0].offset);
+        let end = frames[frames.len() - 1].end();
         let stored = self.repository.get(&object, Some(position..end)).await?;
         let mut stored = stored.ok_or_else(|| Error::damaged(format!("object {object} is missing")))?;
         if (stored.len() as u64) < end - position {
             return Err(Error::damaged(format!("object {object} is truncated")));
         }
-        let (key, frames) = (self.repository.key().cloned(), frames.to_vec());
+        let key = self.repository.key().cloned();
+        let frames = frames.to_vec();
         let decode = move || {
             let key = key.map(|key| key.for_object(&object, &[]));
             let decoded = frames.iter().map(|frame| {
@@ -105,7 +107,8 @@ pub(super) fn coalesce<T>(items: Vec<T>, frame_of: impl Fn(&T) -> FrameRef) -> V
         let frame = frame_of(&item);
         raw_bytes += u64::from(frame.raw_bytes);
         let joins = |group: &&mut Vec<T>| {
-            let (first, last) = (frame_of(&group[0]), frame_of(&group[group.len() - 1]));
+            let first = frame_of(&group[0]);
+            let last = frame_of(&group[group.len() - 1]);
             last.pack_id() == frame.pack_id()
                 && (last.end()..=last.end() + MAX_GAP_BYTES).contains(&frame.offset.into())
                 && raw_bytes.max(frame.end() - u64::from(first.offset)) <= MAX_REQUEST_BYTES

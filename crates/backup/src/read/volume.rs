@@ -72,7 +72,8 @@ pub(super) async fn copy(
             if offset + data.len() as u64 > volume.size_bytes {
                 return Err(Error::damaged("the index has data beyond the end of the volume"));
             }
-            let (length, written) = (data.len() as u64, Arc::clone(&written));
+            let length = data.len() as u64;
+            let written = Arc::clone(&written);
             let count = move |()| _ = written.fetch_add(length, Ordering::Relaxed);
             match sink.cloned() {
                 Some(sink) => writes.push(async move { sink.write(offset, data).await.map(count) }).await?,
@@ -116,7 +117,9 @@ fn read_pages(
     let read_ahead = Arc::new(Semaphore::new(READ_AHEAD_BYTES));
     // Permits are taken in the order in which the batches are consumed, so a later batch cannot starve an earlier one.
     let started = requests.buffered(READ_AHEAD_PAGES).try_flatten().and_then(move |(page, group)| {
-        let (reader, read_ahead, losses) = (reader.clone(), read_ahead.clone(), losses.clone());
+        let reader = reader.clone();
+        let read_ahead = read_ahead.clone();
+        let losses = losses.clone();
         async move {
             let permit = read_ahead.acquire_many_owned(memory_bytes(&group)).await.expect("the semaphore stays open");
             Ok(Task::spawn(read_batch(reader, page, group, losses, permit)))

@@ -37,7 +37,8 @@ impl DirectoryStore {
         key: &str,
         job: impl FnOnce(&Path, &str) -> io::Result<T> + Send + 'static,
     ) -> Result<Option<T>> {
-        let (root, key) = (self.root.clone(), key.to_owned());
+        let root = self.root.clone();
+        let key = key.to_owned();
         Task::blocking(move || match job(&root, &key) {
             Ok(value) => Ok(Some(value)),
             Err(error) => match error.kind() {
@@ -152,7 +153,8 @@ fn list(root: &Path, prefix: &str, after: Option<String>) -> io::Result<ListPage
 }
 
 fn read_directory(root: &Path, prefix: &str) -> io::Result<(Vec<ListedObject>, Vec<String>)> {
-    let (mut files, mut subdirectories) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut subdirectories = Vec::new();
     for entry in fs::read_dir(root.join(prefix))? {
         let entry = entry?;
         let key = format!("{prefix}{}", entry.file_name().to_string_lossy());

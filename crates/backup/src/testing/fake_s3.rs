@@ -63,7 +63,9 @@ impl FakeS3 {
         let shared = state.clone();
         let accept = async move {
             loop {
-                let (stream, state, tls) = (listener.accept().await.unwrap().0, shared.clone(), tls.clone());
+                let stream = listener.accept().await.unwrap().0;
+                let state = shared.clone();
+                let tls = tls.clone();
                 stream.set_nodelay(true).unwrap();
                 state.lock().unwrap().connections += 1;
                 tokio::spawn(async move {
@@ -124,7 +126,8 @@ impl State {
 
     fn execute(&mut self, head: &str, body: Vec<u8>) -> (u16, Vec<u8>) {
         let mut words = head.split(' ');
-        let (method, (path, query)) = (words.next().unwrap(), words.next().unwrap().split_once('?').unwrap());
+        let method = words.next().unwrap();
+        let (path, query) = words.next().unwrap().split_once('?').unwrap();
         let parameter = |name: &str| {
             query.split('&').find_map(|pair| Some(pair.strip_prefix(name)?.strip_prefix('=')?.replace("%2F", "/")))
         };
@@ -138,7 +141,8 @@ impl State {
                 (Some(content), None) => (200, content.clone()),
                 (Some(content), Some(range)) => {
                     let (first, last) = range.strip_prefix("bytes=").unwrap().split_once('-').unwrap();
-                    let (first, last): (usize, usize) = (first.parse().unwrap(), last.parse().unwrap());
+                    let first: usize = first.parse().unwrap();
+                    let last: usize = last.parse().unwrap();
                     match content.get(first..content.len().min(last + 1)) {
                         Some(part @ [_, ..]) => (206, part.to_vec()),
                         _ => error(416, "InvalidRange", head),
@@ -178,7 +182,8 @@ impl State {
         let namespace = self.namespace.unwrap_or(r#" xmlns="http://s3.amazonaws.com/doc/2006-03-01/""#);
         let mut xml = format!("<?xml version='1.0'?><ListBucketResult{namespace}>");
         let class = if self.is_archived { "GLACIER" } else { "STANDARD" };
-        let (now, mut last) = (jiff::Timestamp::now(), "");
+        let now = jiff::Timestamp::now();
+        let mut last = "";
         for (key, content) in matching.by_ref().take(1000) {
             let size = content.len();
             xml += &format!("<Contents><Key>{key}</Key><LastModified>{now}</LastModified><Size>{size}</Size>");

@@ -162,7 +162,8 @@ impl Store for MemoryStore {
 
     fn list<'a>(&'a self, prefix: &'a str, token: Option<&'a str>) -> BoxFuture<'a, Result<ListPage>> {
         Box::pin(self.run(Request::List, prefix, move || {
-            let (state, page_keys) = (self.state(), self.page_keys.unwrap_or(1000));
+            let state = self.state();
+            let page_keys = self.page_keys.unwrap_or(1000);
             let after = state.objects.range::<str, _>((Bound::Excluded(token.unwrap_or(prefix)), Bound::Unbounded));
             let objects: Vec<_> = after
                 .take_while(|(key, _)| key.starts_with(prefix))

@@ -71,7 +71,8 @@ pub(crate) async fn back_up_all(
     let mut backup = pb::Backup { id: id.into(), cluster_id: CLUSTER.into(), ..Default::default() };
     let mut inputs = Vec::new();
     for (name, source, base) in sources {
-        let (name, size_bytes) = (name.to_string(), source.volume.blocks * BLOCK_BYTES);
+        let name = name.to_string();
+        let size_bytes = source.volume.blocks * BLOCK_BYTES;
         backup.volumes.push(pb::BackupVolume { name: name.clone(), size_bytes, ..Default::default() });
         let base = base.map(|base| Base { backup: base.into(), name: name.clone() });
         inputs.push(VolumeInput { name, source: source.clone(), base });

@@ -48,7 +48,8 @@ async fn run_chain(steps: Vec<Step>, key: &[u8]) {
     let repository = handle(store.clone(), key, checkpointing());
     repository.check().await.unwrap();
     let mut volume = ModelVolume::new(3 * GIB);
-    let (mut history, mut live) = (Vec::<(String, ModelVolume)>::new(), Vec::<(String, ModelVolume)>::new());
+    let mut history = Vec::<(String, ModelVolume)>::new();
+    let mut live = Vec::<(String, ModelVolume)>::new();
     for (version, step) in (1..).zip(steps) {
         match step {
             Step::Write { first, count, stride, zeros } => {
@@ -137,7 +138,8 @@ async fn garbage_and_fragmentation_stay_bounded_under_random_writes() {
     let mut volume = ModelVolume::new(GIB).with(0..1024, 2);
     back_up(&repository, "0", &volume, None).await.unwrap();
     for number in 1..300 {
-        let (id, base) = (number.to_string(), (number - 1).to_string());
+        let id = number.to_string();
+        let base = (number - 1).to_string();
         let next = volume.with((0..16).map(|_| random.random_range(0..1024)), 2 + 2 * number);
         let made = back_up(&repository, &id, &next, Some((&base, &volume))).await.unwrap();
         assert!(made.read_bytes <= (4 * 16 + 3 * 256) * BLOCK_BYTES, "backup {id} read {} bytes", made.read_bytes);

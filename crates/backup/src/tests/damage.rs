@@ -128,7 +128,8 @@ async fn a_wrong_key_and_a_newer_format_are_refused() {
     for (key, wrong_key, message) in cases {
         let (store, repository) = new_repository(key).await;
         back_up(&repository, "a", &volume, None).await.unwrap();
-        let (wrong, objects) = (handle(store.clone(), wrong_key, tuning()), store.objects(""));
+        let wrong = handle(store.clone(), wrong_key, tuning());
+        let objects = store.objects("");
         for error in [
             wrong.check().await.unwrap_err(),
             wrong.list(&Default::default()).await.unwrap_err(),
@@ -171,7 +172,8 @@ async fn a_metadata_backup_returns_its_stream_or_reports_damage() {
         let backup = pb::Backup { id: length.to_string(), ..Default::default() };
         let made = repository.backup_metadata(&backup, 1, chunks, &|_| {}).await.unwrap();
         assert!(made.metadata && made.encrypted && made.read_bytes == length as u64);
-        let (reader, sink) = (repository.open_backup(&made.id).await.unwrap(), Arc::new(MemorySink::default()));
+        let reader = repository.open_backup(&made.id).await.unwrap();
+        let sink = Arc::new(MemorySink::default());
         reader.restore_metadata(sink.clone(), &|_| {}).await.unwrap();
         assert!(sink.concat() == content);
         for (object, pack) in store.objects(&format!("packs/{length}/")) {
@@ -196,7 +198,8 @@ async fn a_salvage_loses_exactly_what_it_lists() {
     let backup = back_up(&repository, "a", &volume, None).await.unwrap();
     let mut lost_blocks = Vec::new();
     for (key, content) in store.objects("packs/") {
-        let (mut damaged, sink) = (content.to_vec(), std::sync::Arc::new(MemorySink::default()));
+        let mut damaged = content.to_vec();
+        let sink = std::sync::Arc::new(MemorySink::default());
         damaged[content.len() / 3] ^= 1;
         store.set(&key, Some(damaged.into()));
         let losses = repository.open_backup("a").await.unwrap().salvage("v", sink.clone(), &|_| {}).await.unwrap();

@@ -139,7 +139,8 @@ async fn a_deletion_that_stops_at_any_request_is_finished_by_the_next_only_if_it
     back_up(&repository, "a", &first, None).await.unwrap();
     back_up(&repository, "b", &second, Some(("a", &first))).await.unwrap();
     for stop in 0.. {
-        let (store, requests) = (original.snapshot(), AtomicUsize::new(0));
+        let store = original.snapshot();
+        let requests = AtomicUsize::new(0);
         let dying = store.with_hook(move |_, _| {
             ready(if requests.fetch_add(1, Relaxed) < stop { Fault::None } else { Fault::Refused }).boxed()
         });

@@ -54,7 +54,8 @@ async fn a_directory_holds_backups_and_is_empty_after_their_deletion() {
     let repository = open(directory.path(), KEY);
     write_sample(&repository).await;
     check_sample(&repository).await;
-    let (stale, recent) = (directory.path().join("tmp/pflex-1"), directory.path().join("tmp/pflex-2"));
+    let stale = directory.path().join("tmp/pflex-1");
+    let recent = directory.path().join("tmp/pflex-2");
     fs::File::create(&stale).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     fs::write(&recent, "").unwrap();
     for id in listed_ids(&repository).await {

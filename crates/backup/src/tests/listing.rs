@@ -29,7 +29,8 @@ async fn many_backups_are_listed_in_pages_concurrently_and_then_from_the_cache()
     store.set(&store.keys("manifests/1098.")[0], None);
     // Time is virtual, so it counts round trips.
     let distant = store.with_hook(|_, _| sleep(Duration::from_secs(1)).map(|()| Fault::None).boxed());
-    let (repository, started) = (handle(distant, KEY, tuning()), Instant::now());
+    let repository = handle(distant, KEY, tuning());
+    let started = Instant::now();
 
     let first = repository.list(&Default::default()).await.unwrap();
     assert!(started.elapsed().as_secs() < 45, "{:?}", started.elapsed());

@@ -19,7 +19,8 @@ use crate::{BackupReader, Cleanup, Repository, Sink};
 #[expect(dead_code, reason = "the compiler runs this test")]
 fn futures_are_send(repository: Repository, reader: BackupReader, sink: Arc<dyn Sink>) {
     tokio::spawn(async move {
-        let (backup, cleanup) = (Default::default(), Cleanup::default());
+        let backup = Default::default();
+        let cleanup = Cleanup::default();
         repository.check().await?;
         repository.list(&Default::default()).await?;
         repository.backup(&backup, 0, Vec::new(), &|_| {}).await?;

@@ -75,7 +75,8 @@ async fn a_restore_resumes_at_any_offset_that_it_has_written() {
     let (_, repository) = new_repository(&[]).await;
     let volume = ModelVolume::new(4 * GIB).with(0..10, 2).with((2 * GIB..).step_by(2).take(10), 2).with([3 * GIB], 2);
     back_up(&repository, "a", &volume, None).await.unwrap();
-    let (reader, sink) = (repository.open_backup("a").await.unwrap(), Arc::new(MemorySink::default()));
+    let reader = repository.open_backup("a").await.unwrap();
+    let sink = Arc::new(MemorySink::default());
     sink.fails_from.store((2 * GIB + 7) * BLOCK_BYTES, Relaxed);
     assert!(reader.restore("v", sink.clone(), 0, &|_| {}).await.unwrap_err().is_retryable());
 
@@ -93,7 +94,8 @@ async fn a_restore_resumes_at_any_offset_that_it_has_written() {
 async fn the_progress_of_a_restore_counts_only_finished_writes() {
     let (_, repository) = new_repository(&[]).await;
     back_up(&repository, "a", &ModelVolume::new(GIB).with((0..).step_by(2).take(10), 2), None).await.unwrap();
-    let (reader, sink) = (repository.open_backup("a").await.unwrap(), Arc::new(MemorySink::default()));
+    let reader = repository.open_backup("a").await.unwrap();
+    let sink = Arc::new(MemorySink::default());
     let report = |progress: Progress| {
         let written = sink.unflushed.lock().unwrap().len() + sink.flushed.lock().unwrap().len();
         assert!(progress.done_bytes <= written as u64 * BLOCK_BYTES);
@@ -110,7 +112,8 @@ async fn a_verification_finds_damage_from_every_position_that_it_reports() {
     back_up_all(&repository, "a", &[source("x", 1), source("y", 2), source("z", 1)]).await.unwrap();
     let largest = store.objects("packs/").into_iter().max_by_key(|(_, content)| content.len()).unwrap().0;
     store.set(&largest, None);
-    let (reader, positions) = (repository.open_backup("a").await.unwrap(), Mutex::new(Vec::new()));
+    let reader = repository.open_backup("a").await.unwrap();
+    let positions = Mutex::new(Vec::new());
     let report = |progress: Progress| positions.lock().unwrap().push(progress.resume);
     reader.verify(Position::default(), None, &report).await.unwrap_err();
     let positions = positions.into_inner().unwrap();

@@ -131,7 +131,8 @@ async fn listings_may_have_any_namespace() {
 #[tokio::test]
 async fn no_backup_builds_on_archived_packs() {
     let server = FakeS3::start(None).await;
-    let (repository, volume) = (open(&server.location).unwrap(), ModelVolume::new(GIB).with(0..20, 2));
+    let repository = open(&server.location).unwrap();
+    let volume = ModelVolume::new(GIB).with(0..20, 2);
     repository.check().await.unwrap();
     back_up(&repository, "a", &volume, None).await.unwrap();
     let cleanup = Cleanup { cluster_id: CLUSTER.into(), ..Cleanup::default() };
@@ -173,12 +174,13 @@ async fn a_self_signed_ca_may_be_the_server_if_it_is_given_current_and_for_that_
         ("127.0.0.1", 2000, true, false),
         ("127.0.0.1", 4000, false, false),
     ] {
-        let (mut params, key) =
-            (rcgen::CertificateParams::new([host.to_owned()]).unwrap(), rcgen::KeyPair::generate().unwrap());
+        let mut params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
+        let key = rcgen::KeyPair::generate().unwrap();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         let own = params.self_signed(&key).unwrap();
-        let (server, ca_pem) = (https_server(&own, &key).await, if is_given { own.pem() } else { other.pem() });
+        let server = https_server(&own, &key).await;
+        let ca_pem = if is_given { own.pem() } else { other.pem() };
         let result = open(&pb::BackupLocation { ca_pem, ..server.location.clone() }).unwrap().check().await;
         assert_eq!(result.is_ok(), is_trusted, "{host} {year} {is_given}: {result:?}");
     }
@@ -245,17 +247,20 @@ async fn a_backup_needs_no_overwrite_and_no_crc32c_header() {
 async fn a_proxy_forwards_plain_requests_and_tunnels_tls() {
     // Only the proxies can reach port 0.
     let plain = FakeS3::start(None).await;
-    let (endpoint, proxy) = ("http://127.0.0.1:0".into(), plain.location.endpoint.clone());
+    let endpoint = "http://127.0.0.1:0".into();
+    let proxy = plain.location.endpoint.clone();
     round_trip(&open(&pb::BackupLocation { endpoint, proxy, ..plain.location.clone() }).unwrap()).await;
 
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let (server, listener) =
-        (https_server(&own.cert, &own.signing_key).await, TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let (endpoint, proxy) = ("https://127.0.0.1:0".into(), format!("http://{}", listener.local_addr().unwrap()));
+    let server = https_server(&own.cert, &own.signing_key).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = "https://127.0.0.1:0".into();
+    let proxy = format!("http://{}", listener.local_addr().unwrap());
     let address = server.location.endpoint.replace("https://", "");
     tokio::spawn(async move {
         loop {
-            let (mut client, mut head) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
+            let mut client = BufReader::new(listener.accept().await.unwrap().0);
+            let mut head = String::new();
             while client.read_line(&mut head).await.unwrap() > 2 {}
             assert!(head.starts_with("CONNECT 127.0.0.1:0 "), "{head}");
             client.write_all(b"HTTP/1.1 200 Connection established\r\n\r\n").await.unwrap();

@@ -114,7 +114,8 @@ fn simulate(seed: u64, hidden_suffix: Option<&'static str>) -> History {
     seed_names(seed);
     runtime.block_on(async {
         let (mut store, repository) = new_repository(&[]).await;
-        (store.page_keys, store.hidden_suffix) = (Some(2), hidden_suffix);
+        store.page_keys = Some(2);
+        store.hidden_suffix = hidden_suffix;
         let random = Arc::new(Mutex::new(ChaCha8Rng::seed_from_u64(!seed)));
         let simulation = Simulation { store: store.clone(), random, history: Mutex::default() };
         join!(join_all((0..2).map(|name| simulation.writer(name))), join_all((0..3).map(|_| simulation.deleter())));

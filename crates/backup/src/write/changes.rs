@@ -48,7 +48,8 @@ struct Cursor {
 impl Changes {
     /// Counts the changes after the position of `state`. Those beyond the first `cached_extents` are queried again.
     pub(super) async fn count(source: Arc<dyn Source>, state: &VolumeState, cached_extents: usize) -> Result<Self> {
-        let (size, base_size) = (state.size_bytes / BLOCK_BYTES, state.base_size_bytes / BLOCK_BYTES);
+        let size = state.size_bytes / BLOCK_BYTES;
+        let base_size = state.base_size_bytes / BLOCK_BYTES;
         let position = if state.finished { u64::MAX } else { state.position };
         let mut counter = Cursor { source, size, base_size, position, fetched: VecDeque::new() };
         let mut changes = Self { data_bytes: 0, replaced_bytes: 0, cursor: counter.clone() };
@@ -108,7 +109,8 @@ impl Cursor {
             return Ok(!shrunk.is_empty());
         }
         let incremental = self.position < self.base_size;
-        let (source, from) = (self.source.clone(), self.position * BLOCK_BYTES);
+        let source = self.source.clone();
+        let from = self.position * BLOCK_BYTES;
         let query = async move { if incremental { source.changed(from).await } else { source.allocated(from).await } };
         let batch = Task::spawn(query).await?;
         let extent_end = |extent: &Extent| extent.offset.saturating_add(extent.length);
@@ -118,9 +120,10 @@ impl Cursor {
         let limit = if incremental { self.size.min(self.base_size) } else { self.size };
         let end = batch.end.div_ceil(BLOCK_BYTES).min(limit);
         for extent in batch.extents.iter().filter(|extent| extent.length > 0 && (incremental || !extent.zero)) {
-            let (start, stop) = (extent.offset, extent_end(extent));
-            let (outer, inner) =
-                (start / BLOCK_BYTES..stop.div_ceil(BLOCK_BYTES), start.div_ceil(BLOCK_BYTES)..stop / BLOCK_BYTES);
+            let start = extent.offset;
+            let stop = extent_end(extent);
+            let outer = start / BLOCK_BYTES..stop.div_ceil(BLOCK_BYTES);
+            let inner = start.div_ceil(BLOCK_BYTES)..stop / BLOCK_BYTES;
             if extent.zero && !inner.is_empty() {
                 self.append(outer.start..inner.start, false, end);
                 self.append(inner.clone(), true, end);

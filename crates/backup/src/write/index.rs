@@ -89,7 +89,8 @@ impl IndexWriter {
         // The index gets a pack of its own: it cannot describe the pack that it is in.
         self.packs.close_packs().await?;
         self.usage.retain(|_, usage| usage.live_bytes > 0);
-        let (pages, usage) = (self.pages.values().copied().collect(), self.usage.values().copied().collect());
+        let pages = self.pages.values().copied().collect();
+        let usage = self.usage.values().copied().collect();
         let encoded = self.encode(VolumeIndex { pages, usage, stream }).await?;
         let index = self.packs.append(PackKind::Pages, 0, encoded).await?;
         self.packs.flush().await?;

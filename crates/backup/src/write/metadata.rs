@@ -36,7 +36,10 @@ impl Repository {
         let packs = PackWriter::new(self, &backup.id, 0);
         let mut index = IndexWriter::new(self, packs, FrameReader::empty(self), VolumeIndex::default());
 
-        let (mut frames, mut buffer, mut read_bytes, mut ended) = (Vec::new(), BytesMut::new(), 0, false);
+        let mut frames = Vec::new();
+        let mut buffer = BytesMut::new();
+        let mut read_bytes = 0;
+        let mut ended = false;
         while !ended || !buffer.is_empty() {
             if !ended && buffer.len() < FRAME_BYTES as usize {
                 let chunk = stream.try_next().await?;

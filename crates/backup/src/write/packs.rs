@@ -116,8 +116,10 @@ impl PackWriter {
 
     async fn upload(&mut self, kind: PackKind) -> Result<()> {
         let Some(pack) = self.open[kind as usize].take() else { return Ok(()) };
-        let (repository, object) = (self.repository.clone(), pack.id.key(&self.backup));
-        let (key, name) = (repository.key().cloned(), object.clone());
+        let repository = self.repository.clone();
+        let object = pack.id.key(&self.backup);
+        let key = repository.key().cloned();
+        let name = object.clone();
         let upload = async move {
             let content = repository.compute(move || Ok(frame::seal_pack(key.as_ref(), &name, pack.payloads))).await?;
             repository.put(&object, &content).await

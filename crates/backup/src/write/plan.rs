@@ -97,7 +97,8 @@ fn load_pages(
     });
     let loads = pages.map_ok(move |changes: PageChanges| {
         let position = references.binary_search_by_key(&changes.number, |reference| reference.number);
-        let (reader, reference) = (reader.clone(), position.ok().map(|position| references[position]));
+        let reader = reader.clone();
+        let reference = position.ok().map(|position| references[position]);
         Task::spawn(async move {
             let page = if let Some(reference) = reference { reader.page(reference).await? } else { Page::default() };
             Ok((changes, reference, page))
@@ -132,7 +133,8 @@ struct SourceReader {
 
 impl SourceReader {
     async fn read_frame(self, page: u32, reads: Vec<Blocks>) -> Result<Step> {
-        let (end, read_bytes) = (reads[reads.len() - 1].end, u64::from(ranges::count(&reads)) * BLOCK_BYTES);
+        let end = reads[reads.len() - 1].end;
+        let read_bytes = u64::from(ranges::count(&reads)) * BLOCK_BYTES;
         let pieces = stream::iter(reads).map(|blocks| self.read(page, blocks)).buffered(MAX_VOLUME_REQUESTS).boxed();
         let pieces = pieces.try_collect().await?;
         let is_encrypted = self.repository.key().is_some();
@@ -155,7 +157,8 @@ impl SourceReader {
 
 /// `pieces` are data by their first block.
 fn encode_without_zeros(pieces: Vec<(u32, Bytes)>, is_encrypted: bool) -> Option<(EncodedFrame, Vec<Blocks>)> {
-    let (mut blocks, mut parts) = (Vec::new(), Vec::new());
+    let mut blocks = Vec::new();
+    let mut parts = Vec::new();
     for (first, data) in pieces {
         let mut non_zero = Vec::new();
         for (index, block) in (0..).zip(data.chunks(ZERO_BLOCK.len())) {

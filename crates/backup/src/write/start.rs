@@ -56,7 +56,8 @@ pub(super) async fn begin(
             && is_complete(repository, Some(root)).await?
         {
             state.root = Some(root.clone());
-            (state.base_backup, state.base_name) = (name.backup.clone(), base.name.clone());
+            state.base_backup = name.backup.clone();
+            state.base_name = base.name.clone();
             state.base_size_bytes = base.size_bytes;
         } else if let Some(base) = &input.base {
             tracing::warn!(volume = input.name, base = base.backup, "the base is not usable; backing up in full");

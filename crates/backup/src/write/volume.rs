@@ -90,7 +90,8 @@ impl VolumeWriter {
         self.state.read_bytes += step.read_bytes;
         let Some((encoded, blocks)) = step.data else { return Ok(()) };
         let frame = self.index.add(PackKind::Data, self.open.number, encoded).await?;
-        let (mut runs, mut frame_block) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut frame_block = 0;
         for range in blocks {
             runs.extend([range.start, frame_block, range.end - range.start]);
             frame_block += range.end - range.start;
@@ -132,7 +133,8 @@ impl VolumeWriter {
 
 /// Removes `blocks` from the runs of `entry`, and returns how many it had of them.
 fn drop_blocks(entry: &mut PageFrame, blocks: &[Blocks]) -> u32 {
-    let (mut runs, mut dropped) = (Vec::with_capacity(entry.runs.len()), 0);
+    let mut runs = Vec::with_capacity(entry.runs.len());
+    let mut dropped = 0;
     for run in entry.runs() {
         dropped += run.blocks;
         ranges::subtract(run.page_range(), blocks, |kept| {

@@ -37,7 +37,8 @@ impl<'a, K, V> Iterator for Iter<'a, K, V> {
             self.front = &leaf[at..];
         }
         let ((key, value), rest) = self.front.split_first()?;
-        (self.front, self.visited) = (rest, self.visited + 1);
+        self.front = rest;
+        self.visited += 1;
         Some((key, value))
     }
 
@@ -61,7 +62,8 @@ impl<K, V> DoubleEndedIterator for Iter<'_, K, V> {
             self.back = &leaf[..=at];
         }
         let ((key, value), rest) = self.back.split_last()?;
-        (self.back, self.visited) = (rest, self.visited + 1);
+        self.back = rest;
+        self.visited += 1;
         Some((key, value))
     }
 }

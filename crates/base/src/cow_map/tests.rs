@@ -14,7 +14,8 @@ fn assert_equal(map: &CowMap<u32, u32>, model: &BTreeMap<u32, u32>, rng: &mut St
         let low = rng.random_range(0..KEYS);
         let mut bound = |key| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][rng.random_range(0..3)];
         let keys = (bound(low), bound(low + 1 + low % 200));
-        let (mut found, mut expected) = (map.range(keys), model.range(keys));
+        let mut found = map.range(keys);
+        let mut expected = model.range(keys);
         assert_eq!((found.len(), map.get(&low)), (expected.clone().count(), model.get(&low)));
         for _ in 0..100 {
             match rng.random_range(0..25) {
@@ -31,7 +32,9 @@ fn copies_behave_like_independent_ordered_maps() {
     let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);
     println!("PFLEX_SEED={seed}");
     let rng = &mut StdRng::seed_from_u64(seed);
-    let (mut map, mut model, mut copies) = (CowMap::default(), BTreeMap::new(), Vec::new());
+    let mut map = CowMap::default();
+    let mut model = BTreeMap::new();
+    let mut copies = Vec::new();
     // The tree grows to three levels, shrinks to nothing and grows again.
     for insertions in [0.9, 0.9, 0.9, 0.5, 0.1, 0.0, 0.0, 0.0, 0.9] {
         for value in 0..1_000 {

@@ -24,7 +24,8 @@ pub fn writers(volume: &Volume) -> impl Iterator<Item = u32> {
 
 /// Warns if several clients may write to the volume.
 pub fn several_writers(volume: &Volume) -> Option<String> {
-    let (count, name) = (writers(volume).count(), &volume.name);
+    let count = writers(volume).count();
+    let name = &volume.name;
     (count > 1).then(|| {
         format!(
             "{count} clients may write to volume {name}; mounting an ordinary file system on two of them \

@@ -8,7 +8,8 @@ pub fn format_size(bytes: u64) -> String {
     }
     let unit = (63 - bytes.leading_zeros()) / 10; // the power of 1024: 1 for KiB
     let scale = 1u64 << (10 * unit);
-    let (whole, tenth) = (bytes / scale, (u128::from(bytes % scale) * 10 / u128::from(scale)) as u64);
+    let whole = bytes / scale;
+    let tenth = (u128::from(bytes % scale) * 10 / u128::from(scale)) as u64;
     let name = UNITS[unit as usize - 1];
     if tenth == 0 { format!("{whole} {name}") } else { format!("{whole}.{tenth} {name}") }
 }

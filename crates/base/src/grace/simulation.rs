@@ -82,7 +82,8 @@ fn id(server: usize) -> SdsId {
 
 impl Server {
     fn start(number: usize, generation: ClusterGeneration) -> Self {
-        let (witness, clock) = (Witness::new(id(number), generation), LogTimeFollower::default());
+        let witness = Witness::new(id(number), generation);
+        let clock = LogTimeFollower::default();
         Self { is_on: true, reaches_leader: true, side: 0, generation, witness, clock, permit: Permit::default() }
     }
 
@@ -127,7 +128,8 @@ impl World {
     }
 
     fn step(&mut self) {
-        (self.now, self.log_time) = (self.now + STEP_MS, self.log_time + STEP_MS);
+        self.now += STEP_MS;
+        self.log_time += STEP_MS;
         if self.has_quorum {
             (0..SERVERS).for_each(|server| self.heartbeat(server));
             self.lead();
@@ -147,7 +149,8 @@ impl World {
     }
 
     fn heartbeat(&mut self, number: usize) {
-        let (server, now) = (&mut self.servers[number], at(self.now));
+        let server = &mut self.servers[number];
+        let now = at(self.now);
         if !server.is_on || !server.reaches_leader || !self.members.contains(&number) {
             return;
         }
@@ -176,9 +179,11 @@ impl World {
     }
 
     fn lead(&mut self) {
-        let (now, log_time) = (at(self.now), LogTime(self.log_time));
+        let now = at(self.now);
+        let log_time = LogTime(self.log_time);
         if self.now >= self.renew_at {
-            (self.renew_at, self.committed) = (self.now + RENEWAL_MS, self.log_time);
+            self.renew_at = self.now + RENEWAL_MS;
+            self.committed = self.log_time;
             self.tokens.push((self.generation, log_time));
         }
         self.fence.tick(&self.terms, log_time, now);
@@ -198,7 +203,8 @@ impl World {
                 && self.fence.obstacle(&self.terms[skipped..], wait.issued_by, now).is_none()
         };
         if let Some(tokens) = self.waits.extract_if(.., has_ended).map(|wait| wait.tokens).max() {
-            (self.fenced, self.committed) = (self.fenced.max(tokens), self.log_time);
+            self.fenced = self.fenced.max(tokens);
+            self.committed = self.log_time;
         }
     }
 
@@ -219,7 +225,9 @@ impl World {
     }
 
     fn elect(&mut self) {
-        (self.has_quorum, self.term, self.fence) = (true, self.term + 1, Fence::default());
+        self.has_quorum = true;
+        self.term += 1;
+        self.fence = Fence::default();
     }
 
     /// The clock resumes from the last command, and the waits begin again.
@@ -236,8 +244,11 @@ impl World {
         if self.terms.len() > 1 || 2 * self.members.iter().filter(joins).count() < self.members.len() {
             return;
         }
-        (self.generation, self.committed, self.revision) = (ClusterGeneration(self.generation.0 + 1), 0, 0);
-        (self.terms, self.waits) = (Vec::new(), Vec::new());
+        self.generation = ClusterGeneration(self.generation.0 + 1);
+        self.committed = 0;
+        self.revision = 0;
+        self.terms = Vec::new();
+        self.waits = Vec::new();
         let tokens = self.tokens.len();
         self.restart_mdms();
         self.run(REVOKED_WITHIN_MS / STEP_MS);
@@ -252,7 +263,8 @@ impl World {
             0..6 if dice.random_bool(0.5) => self.restart_mdms(),
             0..6 => self.elect(),
             6..9 => {
-                let (cut_off, is_split) = (dice.random_range(0.0..1.0), dice.random_bool(0.5));
+                let cut_off = dice.random_range(0.0..1.0);
+                let is_split = dice.random_bool(0.5);
                 for server in &mut self.servers {
                     server.reaches_leader = !dice.random_bool(cut_off);
                     server.side = u8::from(is_split && server.reaches_leader);
@@ -371,7 +383,8 @@ fn under_every_partition_a_fence_waits_longer_only_without_half_of_the_servers()
 #[test]
 fn the_word_that_servers_are_off_ends_the_longer_wait() {
     let mut world = World::new(3, 900, None);
-    (world.servers[0].is_on, world.servers[1].is_on) = (false, false);
+    world.servers[0].is_on = false;
+    world.servers[1].is_on = false;
     world.run(5);
     let obstacle = world.fence.obstacle(&world.terms, LogTime(world.log_time), at(world.now)).unwrap();
     assert_eq!((obstacle.unheard, obstacle.left.as_secs()), (vec![id(0), id(1)], 970));
@@ -410,7 +423,8 @@ fn the_grace_pauses_without_a_majority_and_ends_after_its_length() {
         Some((outage.age.as_secs(), outage.left.as_secs(), outage.is_attested))
     };
     assert_eq!(outage(&mut world), None);
-    (world.has_quorum, world.servers[0].side) = (false, 1);
+    world.has_quorum = false;
+    world.servers[0].side = 1;
     assert!(world.serves(token, &[1, 2], 100) && !world.serves(token, &[0], 1));
     assert_eq!(outage(&mut world), Some((101, 239, false)));
     world.servers[0].side = 0;

@@ -86,7 +86,8 @@ impl Witness {
         // New terms must not revive a token that was fenced under the former ones.
         let has_new_terms = terms.revision > self.terms.revision;
         if has_new_terms || contact.newest >= contact.held_until {
-            (contact.expired, contact.held_until) = (contact.newest, contact.newest);
+            contact.expired = contact.newest;
+            contact.held_until = contact.newest;
         }
         if has_new_terms {
             self.heard.retain(|peer, _| terms.witnesses.contains(peer));
@@ -140,7 +141,8 @@ impl Witness {
 
     /// Describes the outage at the extrapolated log time `log_time`, if this server has a grace and no leader.
     pub fn outage(&mut self, log_time: LogTime, now: MonotonicTime) -> Option<Outage> {
-        let (contact, permit) = (self.contact?, self.permit(now));
+        let contact = self.contact?;
+        let permit = self.permit(now);
         let age = between(contact.newest, log_time);
         let left = between(log_time, after(contact.expired, TOKEN_LIFE_LEFT + permit.length));
         // The tokens were renewed shortly before the last timestamp.

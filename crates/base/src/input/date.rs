@@ -65,7 +65,9 @@ fn milliseconds(text: &str) -> Option<u64> {
 
 fn midnight_ms(date: &str) -> Option<i64> {
     let [year, month, day] = date.split('-').collect::<Vec<_>>()[..] else { return None };
-    let (year, month, day) = (field(year, 9_999)?, field(month, 12)?, field(day, 31)?);
+    let year = field(year, 9_999)?;
+    let month = field(month, 12)?;
+    let day = field(day, 31)?;
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let date = Date::from_calendar_date(i32::try_from(year).ok()?, month, u8::try_from(day).ok()?).ok()?;
     (year >= 1970).then(|| date.midnight().assume_utc().unix_timestamp() * 1_000)

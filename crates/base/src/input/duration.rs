@@ -35,7 +35,8 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// A warning for a valid duration that may be far shorter than its author meant: `6M` is not six months, `30` not 30
 /// days.
 pub fn duration_warning(text: &str) -> Option<String> {
-    let (text, terms) = (text.trim(), terms(text)?);
+    let terms = terms(text)?;
+    let text = text.trim();
     let plural = |number: &str| if number == "1" { "" } else { "s" };
     if let [Term { number, unit: "", .. }] = terms[..] {
         let s = plural(number);
@@ -55,7 +56,8 @@ fn microseconds(text: &str) -> Option<u128> {
     if let [term @ Term { unit: "", .. }] = terms[..] {
         return term.times(SECOND_US);
     }
-    let (mut sum, mut previous) = (0u128, u64::MAX);
+    let mut sum = 0u128;
+    let mut previous = u64::MAX;
     for term in terms {
         // Units must descend: `6m1d` more likely means months and a day than minutes and a day, so it is refused.
         previous = factor(term.unit).filter(|factor| *factor < previous)?;

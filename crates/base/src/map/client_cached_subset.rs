@@ -95,7 +95,8 @@ mod tests {
         let map = ClusterMap::from_full(full).unwrap();
         let subset = ClusterMap::from_full(map.subset_for(SdcId(6))).unwrap();
         assert_eq!((subset.volumes.len(), subset.pools.len(), subset.pgs.len(), subset.revision.0), (1, 1, 1, 0));
-        let (before, after) = (map.volume_named("v1").unwrap(), subset.volume_named("v1").unwrap());
+        let before = map.volume_named("v1").unwrap();
+        let after = subset.volume_named("v1").unwrap();
         assert_eq!(after.mappings, before.mappings[..1]);
         assert_eq!(VolumeInfo { mappings: before.mappings.clone(), ..after.clone() }, *before);
         assert_eq!(subset.pools.values().next(), map.pools.values().next());

@@ -353,7 +353,8 @@ mod tests {
         let copy = std::hint::black_box(plain.clone());
         println!("a copy of the whole table: {} us", began.elapsed().as_micros());
         assert_eq!(copy.len(), map.volumes.len());
-        let (mut took, mut compared) = (std::time::Duration::ZERO, std::time::Duration::ZERO);
+        let mut took = std::time::Duration::ZERO;
+        let mut compared = std::time::Duration::ZERO;
         for n in 0..CHANGES {
             let before = Arc::clone(&map);
             let volumes = vec![volume(1 + n * 7 % VOLUMES, "renamed")];

@@ -136,7 +136,8 @@ impl<K: TableKey, V: Clone + PartialEq> Table<K, V> {
         let mut changed = Vec::new();
         for index in 0..BUCKETS {
             let at = |table: &Self| table.buckets.get(index).cloned().flatten();
-            let (now, then) = (at(self), at(before));
+            let now = at(self);
+            let then = at(before);
             let same = match (&now, &then) {
                 (Some(now), Some(then)) => Arc::ptr_eq(now, then),
                 (None, None) => true,
@@ -146,7 +147,8 @@ impl<K: TableKey, V: Clone + PartialEq> Table<K, V> {
                 continue;
             }
             let rows = |bucket: &Bucket<K, V>| bucket.iter().flat_map(|rows| rows.iter()).map(|row| row.0).collect();
-            let (now, then): (Vec<K>, Vec<K>) = (rows(&now), rows(&then));
+            let now: Vec<K> = rows(&now);
+            let then: Vec<K> = rows(&then);
             changed.extend(now.iter().filter(|key| self.get(key) != before.get(key)));
             changed.extend(then.iter().filter(|key| !self.contains_key(key)));
         }
@@ -220,7 +222,8 @@ mod tests {
                 );
             }
             let pick = |rng: &mut StdRng| rng.random_range(0..versions.len());
-            let ((now, plain_now), (then, plain_then)) = (&versions[pick(&mut rng)], &versions[pick(&mut rng)]);
+            let (now, plain_now) = &versions[pick(&mut rng)];
+            let (then, plain_then) = &versions[pick(&mut rng)];
             let mut changed: Vec<u64> = now.changed_since(then).into_iter().map(VolumeId::get).collect();
             changed.sort_unstable();
             let keys = plain_now.keys().chain(plain_then.keys()).collect::<std::collections::BTreeSet<_>>();

@@ -15,7 +15,8 @@ pub fn contains(ranges: &[IdRange], id: VolumeId) -> bool {
 pub fn subtract(ranges: &[IdRange], mut holes: Vec<IdRange>) -> Vec<IdRange> {
     holes.retain(|(first, last)| first <= last);
     holes.sort_unstable();
-    let (mut holes, mut left) = (holes.into_iter().peekable(), Vec::new());
+    let mut holes = holes.into_iter().peekable();
+    let mut left = Vec::new();
     for &(first, last) in ranges {
         let mut next = Some(first).filter(|first| *first <= last);
         while let Some(first) = next {

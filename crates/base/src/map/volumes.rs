@@ -125,10 +125,13 @@ mod tests {
     fn the_indexes_find_what_a_scan_finds() {
         let seed = pflex_proto::test_seed::seed_from_env().unwrap_or_else(rand::random);
         println!("PFLEX_SEED={seed}");
-        let (mut rng, mut volumes) = (StdRng::seed_from_u64(seed), Volumes::default());
+        let mut rng = StdRng::seed_from_u64(seed);
+        let mut volumes = Volumes::default();
         for _ in 0..300 {
-            let (id, sdc_id) = (rng.random_range(1..20), rng.random_range(1..4));
-            let (vtree_id, snapshot_of) = (rng.random_range(1..=id), rng.random_range(0..2));
+            let id = rng.random_range(1..20);
+            let sdc_id = rng.random_range(1..4);
+            let vtree_id = rng.random_range(1..=id);
+            let snapshot_of = rng.random_range(0..2);
             let name = format!("v{id}{}", ["", "-renamed", "@.backup-1"][rng.random_range(0..3)]);
             let mapping = pb::Mapping { sdc_id, access: pb::Access::ReadOnly.into(), ..Default::default() };
             let volume = pb::Volume { id, name: name.clone(), vtree_id, snapshot_of, ..Default::default() };
@@ -143,7 +146,8 @@ mod tests {
                 found.sort_by_key(|volume| volume.id);
                 found
             };
-            let (tree, sdc) = (VtreeId(vtree_id), SdcId(sdc_id));
+            let tree = VtreeId(vtree_id);
+            let sdc = SdcId(sdc_id);
             assert_eq!(Vec::from_iter(volumes.of_tree(tree)), scan(&|it| it.vtree == tree));
             assert_eq!(Vec::from_iter(volumes.mapped_to(sdc)), scan(&|it| it.mapping(sdc).is_some()));
             assert_eq!(Vec::from_iter(volumes.named(&name)), scan(&|it| it.name == name));

@@ -58,11 +58,12 @@ pub(super) async fn observe(
         LeaderChange::Kill => eprintln!("kill the leader"),
         LeaderChange::Restart => eprintln!("restart the MDMs"),
     }
-    let (mut heartbeats_back, mut watches_back) = (requested_at, requested_at);
+    let mut heartbeats_back = requested_at;
+    let mut watches_back = requested_at;
     loop {
         let now = Instant::now();
-        let (without_heartbeat, without_watch) =
-            (streams.count_without_heartbeat_after(term), streams.count_without_watch());
+        let without_heartbeat = streams.count_without_heartbeat_after(term);
+        let without_watch = streams.count_without_watch();
         heartbeats_back = if without_heartbeat > 0 { now } else { heartbeats_back };
         watches_back = if without_watch > 0 { now } else { watches_back };
         if without_heartbeat == 0 && without_watch == 0 {

@@ -59,7 +59,8 @@ impl Path {
         if paths.is_empty() {
             return self.probe(is_large).await;
         }
-        let (mut probes, mut failure) = (FuturesUnordered::new(), None);
+        let mut probes = FuturesUnordered::new();
+        let mut failure = None;
         for (path, delay) in paths {
             probes.push(async move {
                 tokio::time::sleep(delay).await;

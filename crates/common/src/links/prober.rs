@@ -72,7 +72,8 @@ impl Prober {
     /// Creates a prober without peers.
     pub fn new(networks: &Networks) -> Self {
         let links = Links { schedule: Schedule::new(rand::random::<u32>() as usize), targets: BTreeMap::new() };
-        let (links, trouble) = (Mutex::new(links), watch::Sender::default());
+        let links = Mutex::new(links);
+        let trouble = watch::Sender::default();
         let networks = networks.clone();
         Self(Arc::new(Shared { started: Instant::now(), networks, links, rescheduled: Notify::new(), trouble }))
     }
@@ -145,14 +146,16 @@ impl Prober {
     }
 
     fn take_due(&self) -> (Vec<(Probe, Arc<Path>)>, Option<Duration>) {
-        let (now, mut links) = (self.now(), self.links());
+        let now = self.now();
+        let mut links = self.links();
         let due = links.schedule.take_due(now).into_iter();
         let due = due.filter_map(|probe| Some((probe, Arc::clone(&links.targets.get(&probe.peer)?.1)))).collect();
         (due, links.schedule.next_due(now))
     }
 
     fn record(&self, probe: Probe, outcome: Outcome) {
-        let (now, mut links) = (self.now(), self.links());
+        let now = self.now();
+        let mut links = self.links();
         links.schedule.record(now, probe, outcome);
         let found = links.schedule.trouble(now);
         self.0.trouble.send_if_modified(|known| std::mem::replace(known, found) != *known);

@@ -64,7 +64,8 @@ fn targets(map: &ClusterMap, own: Node, pools: &BTreeSet<PoolId>) -> Vec<Target>
         device.incarnation.get().hash(lives.entry(device.sds).or_default());
     }
     let target = |(id, life): (SdsId, DefaultHasher)| {
-        let (server, peer) = (map.sds.get(&id)?, Node::Server(id));
+        let server = map.sds.get(&id)?;
+        let peer = Node::Server(id);
         let address = server.data.clone()?;
         let candidate = Candidate { peer, life: life.finish(), is_down: !server.alive, is_local: address.is_local() };
         (peer != own).then(|| Target { candidate, name: server.name.clone(), address })

@@ -135,7 +135,8 @@ impl MapPublisher<'_> {
 fn with_updates(known: &ClusterMap, updates: Vec<MapUpdate>) -> Result<ClusterMap, StreamError> {
     let mut map = known.clone();
     for update in updates {
-        let (theirs, ours) = (Revision(update.revision), map.revision);
+        let theirs = Revision(update.revision);
+        let ours = map.revision;
         if theirs <= ours {
             return Err(StreamError::OutOfOrder { theirs, ours });
         }
@@ -200,7 +201,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_map_is_fetched_although_dead_members_are_tried_in_between() {
-        let (mut listeners, mut members) = (Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut members = Vec::new();
         for _ in 0..3 {
             let listener = net::listen("test", &Endpoint::new("127.0.0.1", 0)).await.unwrap();
             members.push(Endpoint::new("127.0.0.1", listener.local_addr().unwrap().port()));

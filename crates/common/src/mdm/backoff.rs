@@ -55,7 +55,9 @@ mod tests {
 
     /// Returns the times of the retries in an outage of this length; the last one succeeds.
     fn retries(mut backoff: Backoff, outage: Duration) -> Vec<Duration> {
-        let (start, mut elapsed, mut times) = (Instant::now(), Duration::ZERO, Vec::new());
+        let start = Instant::now();
+        let mut elapsed = Duration::ZERO;
+        let mut times = Vec::new();
         while elapsed < outage {
             elapsed += backoff.pause(start + elapsed);
             times.push(elapsed);
@@ -81,7 +83,8 @@ mod tests {
 
     #[test]
     fn the_next_outage_begins_with_the_shortest_pause() {
-        let (mut backoff, start) = (Backoff::STREAM, Instant::now());
+        let mut backoff = Backoff::STREAM;
+        let start = Instant::now();
         let first = backoff.pause(start);
         assert_eq!(backoff.pause(start + Duration::from_secs(60)), MAX_PAUSE);
         backoff.reset();

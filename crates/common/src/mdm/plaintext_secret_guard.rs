@@ -66,7 +66,8 @@ impl Service<http::Request<Body>> for SecretGuard {
         if !(has_secret(&request) && self.is_exposed()) {
             return Box::pin(self.channel.call(request));
         }
-        let (probed, mut channel) = (self.channel.call(probe()), self.channel.clone());
+        let probed = self.channel.call(probe());
+        let mut channel = self.channel.clone();
         Box::pin(async move {
             let answer = probed.await?;
             // A refusal of the plain-text probe has its gRPC status in the headers. It is returned to the caller, since

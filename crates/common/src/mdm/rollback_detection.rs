@@ -161,7 +161,8 @@ impl History {
 
     async fn save(&self) {
         let Some(path) = self.path.clone() else { return };
-        let (state, writing) = (Arc::clone(&self.state), Arc::clone(&self.writing));
+        let state = Arc::clone(&self.state);
+        let writing = Arc::clone(&self.writing);
         let write = move || {
             let _writing = writing.lock().unwrap_or_else(PoisonError::into_inner);
             let stored = {
@@ -207,7 +208,8 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId::from_bytes([3; 16]);
 
     fn point(generation: u64, revision: u64) -> HistoryPosition {
-        let (generation, revision) = (ClusterGeneration(generation), Revision(revision));
+        let generation = ClusterGeneration(generation);
+        let revision = Revision(revision);
         HistoryPosition { generation, revision, leadership: LeadershipMark(revision.0 + 7) }
     }
 
@@ -246,7 +248,8 @@ mod tests {
     #[tokio::test]
     async fn a_newer_generation_is_on_disk_at_once_with_the_end_of_the_former_one() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, restored) = (dir.path().join("followed"), ClusterGeneration(9));
+        let path = dir.path().join("followed");
+        let restored = ClusterGeneration(9);
         let open = || {
             let history = History::open(Some(path.clone()));
             assert_eq!(history.generation(), ClusterGeneration(0), "the file may be that of another cluster");

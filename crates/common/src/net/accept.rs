@@ -188,7 +188,8 @@ impl Incoming {
         let due = Box::pin(tokio::time::sleep(self.limits.handshake_timeout));
         let registration = self.tls.register_plaintext(Some(peer), Traffic::Requests);
         let peer = self.tls.peer(peer, stream.local_addr().ok()).with_slot(slot.handle());
-        let (stream, preface) = (Stream::Plain(stream), Some((due, PREFACE_BYTES)));
+        let stream = Stream::Plain(stream);
+        let preface = Some((due, PREFACE_BYTES));
         Some(AcceptedConnection { stream, registration, peer, preface, unread: Vec::new(), slot })
     }
 
@@ -231,7 +232,9 @@ impl tokio_stream::Stream for Incoming {
                     if self.cluster_only && connection.peer.is_trusted_local_user() {
                         connection.peer.mark_authenticated();
                     }
-                    let (acceptor, pages, evicted) = (self.acceptor(), self.pages.clone(), connection.slot.ended());
+                    let acceptor = self.acceptor();
+                    let pages = self.pages.clone();
+                    let evicted = connection.slot.ended();
                     if let Some(Https { config, .. }) = self.https.clone().filter(|_| acceptor.is_none()) {
                         let secured = connection.accept_optional_tls(config, self.tls.clone());
                         let secured = tokio::time::timeout(self.limits.handshake_timeout, secured);
@@ -241,7 +244,8 @@ impl tokio_stream::Stream for Incoming {
                     if acceptor.is_none() && pages.is_none() {
                         return Poll::Ready(Some(Ok(connection)));
                     }
-                    let (tls, refused) = (self.tls.clone(), self.on_handshake_failure.clone());
+                    let tls = self.tls.clone();
+                    let refused = self.on_handshake_failure.clone();
                     let decided = detect_protocol(
                         connection,
                         tls,
@@ -395,7 +399,8 @@ impl AcceptedConnection {
         refused: Option<&HandshakeFailureHook>,
     ) -> Option<Self> {
         let Stream::Plain(stream) = self.stream else { return Some(self) };
-        let (mut first, deadline) = ([0; LARGE_HEADER.len()], tokio::time::Instant::now() + within);
+        let mut first = [0; LARGE_HEADER.len()];
+        let deadline = tokio::time::Instant::now() + within;
         // A probe is no failed handshake.
         if timeout_at(deadline, stream.peek(&mut first)).await.ok()?.ok()? == 0 || first == LARGE_HEADER {
             return None;
@@ -405,7 +410,8 @@ impl AcceptedConnection {
             if tls.is_required() && !self.peer.is_local_owner() {
                 if refused.is_some() {
                     // Keep the forbidden plaintext connection open, so that the client is told that TLS is required.
-                    let (stream, peer) = (Stream::Plain(stream), self.peer.with_forbidden_plaintext());
+                    let stream = Stream::Plain(stream);
+                    let peer = self.peer.with_forbidden_plaintext();
                     return Some(Self { stream, registration: None, peer, ..self });
                 }
                 tracing::warn!(peer = ?self.peer.address(), "plaintext connection refused: TLS is required");

@@ -156,7 +156,9 @@ where
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (connecting, address, problems) = (self.connector.call(uri), self.address.clone(), self.problems.clone());
+        let connecting = self.connector.call(uri);
+        let address = self.address.clone();
+        let problems = self.problems.clone();
         Box::pin(async move {
             match connecting.await {
                 Ok(stream) => Ok(TokioIo::new(ObservedStream {

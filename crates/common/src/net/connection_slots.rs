@@ -99,7 +99,8 @@ impl ConnectionSlots {
             table.remove_unauthenticated(busiest, oldest)?.cancel();
             table.open -= 1;
         }
-        let (number, ended) = (table.next_number, CancellationToken::new());
+        let number = table.next_number;
+        let ended = CancellationToken::new();
         table.next_number += 1;
         table.open += 1;
         table.update(source, |connections| connections.insert(number, ended.clone()));
@@ -223,7 +224,8 @@ mod tests {
     #[test]
     fn authenticated_connections_are_never_evicted() {
         let slots = ConnectionSlots::with_limits(2, 2);
-        let (first, second) = (take(&slots, 1), take(&slots, 1));
+        let first = take(&slots, 1);
+        let second = take(&slots, 1);
         first.handle.mark_authenticated();
         let third = take(&slots, 1);
         assert_eq!(evicted([&first, &second]), [false, true]);
@@ -241,7 +243,8 @@ mod tests {
         let slots = ConnectionSlots::with_limits(10, 1);
         let known = take(&slots, 1);
         known.handle.mark_authenticated();
-        let (older, newer) = (take(&slots, 1), take(&slots, 1));
+        let older = take(&slots, 1);
+        let newer = take(&slots, 1);
         assert_eq!(evicted([&known, &older, &newer]), [false, true, false]);
     }
 }

@@ -129,8 +129,10 @@ pub(crate) async fn first_to_connect<T, F>(attempts: Vec<F>, delay: Duration) ->
 where
     F: Future<Output = io::Result<T>>,
 {
-    let (mut attempts, mut trying) = (attempts.into_iter(), FuturesUnordered::new());
-    let (mut refusal, mut failure) = (None, None);
+    let mut attempts = attempts.into_iter();
+    let mut trying = FuturesUnordered::new();
+    let mut refusal = None;
+    let mut failure = None;
     loop {
         trying.extend(attempts.next());
         let has_more = attempts.len() > 0;
@@ -231,7 +233,8 @@ mod tests {
     #[tokio::test]
     async fn one_address_that_answers_is_enough() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (good, closed) = (listener.local_addr().unwrap(), TcpListener::bind("127.0.0.1:0").await.unwrap());
+        let good = listener.local_addr().unwrap();
+        let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let refuses = closed.local_addr().unwrap();
         drop(closed);
         // With a full accept queue, the kernel ignores the next connection attempt.

@@ -105,7 +105,8 @@ impl MessageDecrypter for RecordProtection {
         let Some((content, tag)) = message.payload.split_last_chunk::<TAG_BYTES>() else {
             return Err(Error::DecryptError);
         };
-        let (length, tag) = (content.len(), Tag::from(*tag));
+        let length = content.len();
+        let tag = Tag::from(*tag);
         self.key
             .open_in_place_separate_tag(self.nonce(record), Aad::from(content), tag, &mut [], 0..)
             .map_err(|_| Error::DecryptError)?;

@@ -86,7 +86,8 @@ pub async fn all_addresses(
     endpoint: &Endpoint,
     networks: &Networks,
 ) -> Result<Vec<SocketAddr>, ListenError> {
-    let (own, mut all) = (networks.own(), Vec::new());
+    let own = networks.own();
+    let mut all = Vec::new();
     let is_present = |address: &SocketAddr| std::net::UdpSocket::bind((address.ip(), 0)).is_ok();
     if own.are_several() && own.as_slice().iter().any(|address| address.host == endpoint.host()) {
         for address in own.as_slice().iter().map(|address| Endpoint::new(&address.host, endpoint.port())) {
@@ -124,7 +125,8 @@ impl Listener {
     /// # Errors
     /// Any socket error, or if there is no address.
     pub fn bind(addresses: &[SocketAddr]) -> io::Result<Self> {
-        let (mut sockets, mut port) = (Vec::new(), None);
+        let mut sockets = Vec::new();
+        let mut port = None;
         for (index, address) in addresses.iter().enumerate() {
             if addresses[..index].contains(address) {
                 continue;

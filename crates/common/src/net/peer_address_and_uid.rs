@@ -151,7 +151,8 @@ impl Peer {
 
     /// Describes this peer to the leader, in a call that a follower relays.
     pub fn describe(&self) -> Option<String> {
-        let ((remote, local), is_process) = (self.socket_addresses()?, self.is_cluster_process());
+        let (remote, local) = self.socket_addresses()?;
+        let is_process = self.is_cluster_process();
         Some(format!("{remote} {local} {is_process} {}", self.identity.map(|it| it.to_string()).unwrap_or_default()))
     }
 
@@ -231,7 +232,8 @@ fn owner_from_netlink(of: SocketAddr, to: SocketAddr) -> io::Result<Option<u32>>
 
 /// Builds a `sock_diag` request for the socket with these two addresses.
 fn request(of: SocketAddr, to: SocketAddr) -> Vec<u8> {
-    let (of, to) = (canonical(of), canonical(to));
+    let of = canonical(of);
+    let to = canonical(to);
     let family = if of.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + REQUEST_BYTES);
     bytes.extend(u32::try_from(HEADER_BYTES + REQUEST_BYTES).unwrap_or_default().to_ne_bytes());
@@ -271,7 +273,8 @@ fn parse_owner(table: &str, of: SocketAddr, to: SocketAddr) -> Option<u32> {
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
         let ends = (parse_address(fields.next()?)?, parse_address(fields.next()?)?);
-        let (owner, inode) = (fields.nth(4)?, fields.nth(1)?);
+        let owner = fields.nth(4)?;
+        let inode = fields.nth(1)?;
         if ends == wanted && inode != "0" { owner.parse().ok() } else { None }
     })
 }
@@ -307,7 +310,8 @@ mod tests {
     fn netlink_and_procfs_both_report_the_socket_owner() {
         for host in ["127.0.0.1", "::1"] {
             let (ours, _theirs) = connected(host);
-            let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
+            let remote = ours.peer_addr().unwrap();
+            let local = ours.local_addr().unwrap();
             let us = process::geteuid().as_raw();
             assert_eq!(owner_from_procfs(remote, local).unwrap(), Some(us), "{host}, from procfs");
             assert_eq!(socket_owner(remote, local).unwrap(), Some(us), "{host}");
@@ -324,8 +328,9 @@ mod tests {
             ..Peer::new(Some(([192, 0, 2, host], 1).into()), Some(([192, 0, 2, 99], 2).into()))
         };
         let seen = |peer: Peer| (peer.address(), peer.is_cluster_process(), peer.identity);
-        let (mdm, server, unauthenticated) =
-            (peer(1, Some(ProcessRole::Mdm)), peer(2, Some(ProcessRole::Sds)), peer(3, None));
+        let mdm = peer(1, Some(ProcessRole::Mdm));
+        let server = peer(2, Some(ProcessRole::Sds));
+        let unauthenticated = peer(3, None);
         for caller in [&mdm, &server, &unauthenticated] {
             let description = caller.describe().unwrap();
             assert_eq!(seen(mdm.relayed_caller(&description, |_| true)), seen(caller.clone()));
@@ -340,7 +345,8 @@ mod tests {
     fn a_closed_socket_has_no_owner() {
         for host in ["127.0.0.1", "::1"] {
             let (ours, theirs) = connected(host);
-            let (remote, local) = (ours.peer_addr().unwrap(), ours.local_addr().unwrap());
+            let remote = ours.peer_addr().unwrap();
+            let local = ours.local_addr().unwrap();
             drop(theirs);
             assert_eq!(owner_from_procfs(remote, local).unwrap(), None, "{host}, from procfs");
             assert!(!Peer::new(Some(remote), Some(local)).trusting_loopback(true).is_trusted_local_user(), "{host}");
@@ -369,7 +375,8 @@ mod tests {
     fn another_users_socket_is_not_taken_for_ours() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   \
                      0: 0100007F:1F41 0100007F:C350 01 00000000:00000000 00:00000000 00000000  1000        0 42 1\n";
-        let (one, other) = ("127.0.0.1:8001".parse().unwrap(), "127.0.0.1:50000".parse().unwrap());
+        let one = "127.0.0.1:8001".parse().unwrap();
+        let other = "127.0.0.1:50000".parse().unwrap();
         assert_eq!(parse_owner(table, one, other), Some(1_000));
         assert_eq!(parse_owner(table, other, one), None, "that is the other end");
         assert_eq!(parse_owner("garbage\n0: x y z", one, other), None);

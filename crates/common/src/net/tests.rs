@@ -43,7 +43,8 @@ impl TestCa {
 
     /// Creates a directory with the test CA's certificate and a server certificate for these names.
     fn issue(&self, names: Vec<SanType>) -> TempDir {
-        let (dir, key) = (tempfile::tempdir().unwrap(), KeyPair::generate().unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.subject_alt_names = names;
         let certificate = params.signed_by(&key, &self.0).unwrap();
@@ -144,8 +145,10 @@ async fn migrate_to_tls(tls: &TlsContext, own: &Path) {
 
 #[tokio::test]
 async fn a_port_accepts_only_its_own_ca_and_local_plaintext() {
-    let (ours, theirs) = (TestCa::new(), TestCa::new());
-    let (own, tls) = (ours.issue(host("127.0.0.1")), TlsContext::plaintext());
+    let ours = TestCa::new();
+    let theirs = TestCa::new();
+    let own = ours.issue(host("127.0.0.1"));
+    let tls = TlsContext::plaintext();
     migrate_to_tls(&tls, own.path()).await;
     let address = serve(&tls).await;
 
@@ -204,10 +207,8 @@ async fn two_contexts_in_one_process_each_reach_only_their_own_cluster() {
     let cas = [TestCa::new(), TestCa::new()];
     // Both CAs issue certificates with the same cluster id, so that only the CA tells them apart.
     let dirs = |role| cas.each_ref().map(|ca| ca.issue(identity_names(1, role, 1)));
-    let (servers, clients) = (
-        dirs(ProcessRole::Sds).each_ref().map(tls_only_context),
-        dirs(ProcessRole::Sdc).each_ref().map(tls_only_context),
-    );
+    let servers = dirs(ProcessRole::Sds).each_ref().map(tls_only_context);
+    let clients = dirs(ProcessRole::Sdc).each_ref().map(tls_only_context);
     let addresses = [serve(&servers[0]).await, serve(&servers[1]).await];
     for (own, other) in [(0, 1), (1, 0)] {
         let client = &clients[own];
@@ -239,7 +240,8 @@ async fn data_client_seen_by(server: &TlsContext, client: &TlsContext) -> Option
 
 #[tokio::test]
 async fn requiring_tls_closes_the_plaintext_connections_of_that_context_only() {
-    let (migrated, other) = (TlsContext::plaintext(), TlsContext::plaintext());
+    let migrated = TlsContext::plaintext();
+    let other = TlsContext::plaintext();
     let mut closed = plaintext_pair(&migrated, "192.0.2.1:1", Traffic::Requests).await;
     let mut open = plaintext_pair(&other, "192.0.2.1:1", Traffic::Requests).await;
     migrated.clone().install(TestCa::new().issue(host("127.0.0.1")).path(), TlsMode::Require).unwrap();

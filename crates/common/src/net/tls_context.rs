@@ -239,7 +239,8 @@ impl TlsContext {
     /// # Errors
     /// When a file is missing or invalid; the previous ones then remain in use.
     pub fn reload(&self, dir: &Path) -> Result<(), TlsError> {
-        let (key, roots) = (tls_pem_files::certified_key(dir)?, tls_pem_files::load_cas(dir)?);
+        let key = tls_pem_files::certified_key(dir)?;
+        let roots = tls_pem_files::load_cas(dir)?;
         if let Some(identity) = self.current() {
             identity.trust.replace(Some(key), roots)?;
         }

@@ -331,8 +331,8 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (parsed, roots) =
-            (ParsedCertificate::try_from(certificate)?, self.trust.material().anchors.roots(intermediates)?);
+        let parsed = ParsedCertificate::try_from(certificate)?;
+        let roots = self.trust.material().anchors.roots(intermediates)?;
         let algorithms = self.trust.provider.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, algorithms)?;
         match ProcessIdentity::from_certificate(certificate) {
@@ -364,7 +364,8 @@ mod tests {
         roots.add(ca.der().clone()).unwrap();
         let trust = Arc::new(TrustStore::new(None, roots).unwrap());
         let verify_both = |certificate: rcgen::Certificate| {
-            let (address, now) = (ServerName::try_from("host").unwrap(), UnixTime::now());
+            let address = ServerName::try_from("host").unwrap();
+            let now = UnixTime::now();
             let clients = ClientVerifier { trust: Arc::clone(&trust), mandatory: true };
             let servers = ServerVerifier { trust: Arc::clone(&trust), expected: ExpectedPeer::ANYONE };
             [
@@ -376,7 +377,8 @@ mod tests {
             let mut params = CertificateParams::new(["host".to_owned()]).unwrap();
             let name = format!("pflex://00000000-0000-0000-0000-000000000007/{role}/3");
             params.subject_alt_names.push(SanType::URI(name.try_into().unwrap()));
-            (params.not_before, params.not_after) = (date_time_ymd(from_year, 1, 1), date_time_ymd(until_year, 1, 1));
+            params.not_before = date_time_ymd(from_year, 1, 1);
+            params.not_after = date_time_ymd(until_year, 1, 1);
             params
         };
         let key = KeyPair::generate().unwrap();

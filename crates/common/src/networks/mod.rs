@@ -85,7 +85,8 @@ impl Networks {
     /// Sets what this process is, and its own addresses. Call it before anything listens or connects.
     pub fn configure(&self, dialer: Dialer, own: HostAddresses) {
         let mut state = self.state();
-        (state.dialer, state.own) = (dialer, own);
+        state.dialer = dialer;
+        state.own = own;
     }
 
     /// Returns this process's own addresses.
@@ -166,7 +167,8 @@ impl Networks {
 
     /// Returns the path that stands for the link to `peer` while all its paths lose packets.
     pub(crate) fn least_lossy(&self, peer: &Endpoint) -> Option<Arc<Path>> {
-        let (now, state) = (self.now(), self.state());
+        let now = self.now();
+        let state = self.state();
         let route = state.routes.get(peer)?;
         route.paths.least_lossy(now).map(|index| Arc::clone(&route.ways[index].0))
     }

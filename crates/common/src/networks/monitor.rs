@@ -33,7 +33,9 @@ impl Networks {
     /// Probes and moves connections until the future is dropped. It sleeps while no peer has several networks.
     pub async fn monitor(&self) {
         let _alone = self.0.monitor.lock().await;
-        let (mut in_flight, mut table, mut due) = (FuturesUnordered::new(), self.0.table.subscribe(), self.now());
+        let mut in_flight = FuturesUnordered::new();
+        let mut table = self.0.table.subscribe();
+        let mut due = self.now();
         let mut is_needed = true;
         loop {
             tokio::select! {
@@ -45,14 +47,16 @@ impl Networks {
                     for due in self.tick(MAX_IN_FLIGHT.saturating_sub(in_flight.len())) {
                         in_flight.push(send(due));
                     }
-                    (due, is_needed) = (self.now() + ROUND, !self.state().routes.is_empty());
+                    due = self.now() + ROUND;
+                    is_needed = !self.state().routes.is_empty();
                 }
             }
         }
     }
 
     fn tick(&self, room: usize) -> Vec<Due> {
-        let (now, mut state) = (self.now(), self.state());
+        let now = self.now();
+        let mut state = self.state();
         let State { routes, connections, own, clients, dialer, .. } = &mut *state;
         let mut active = Vec::from_iter(routes.iter_mut().filter(|(peer, route)| {
             connections.contains_key(*peer) || route.last_dialed.is_some_and(|at| now < at + PROBED_FOR)
@@ -61,7 +65,8 @@ impl Networks {
         // Without room for all, a different peer is first each time.
         let first = rand::random_range(0..active.len().max(1));
         active.rotate_left(first);
-        let (mut peers, mut stalled) = (Vec::new(), Vec::new());
+        let mut peers = Vec::new();
+        let mut stalled = Vec::new();
         for (peer, route) in &active {
             let open = connections.get(*peer).into_iter().flat_map(BTreeMap::values).take(MAX_CHECKED);
             let silences = Vec::from_iter(open.filter_map(|it| Silence::of(it.descriptor)));
@@ -71,7 +76,8 @@ impl Networks {
             peers.push((&route.paths, quiet.filter(|_| *dialer == Dialer::Client).and_then(|it| now.checked_sub(it))));
         }
         let turns = Paths::turns(now, &peers, shortest.max(CLIENT_ROUND_GAP * *clients));
-        let (mut due, mut avoided) = (Vec::new(), BTreeMap::new());
+        let mut due = Vec::new();
+        let mut avoided = BTreeMap::new();
         for (((peer, route), has_turn), is_stalled) in active.into_iter().zip(turns).zip(stalled) {
             let open = connections.get(peer).into_iter().flat_map(BTreeMap::values);
             let open = Vec::from_iter(open.filter_map(|it| Some((route.index_of(&it.via)?, it))));
@@ -106,7 +112,8 @@ impl Networks {
     }
 
     fn record(&self, (peer, path, probe): &Due, outcome: Option<Outcome>) {
-        let (now, mut state) = (self.now(), self.state());
+        let now = self.now();
+        let mut state = self.state();
         // The peer's addresses may have changed since.
         let route = state.routes.get_mut(peer).filter(|route| route.ways.iter().any(|way| Arc::ptr_eq(&way.0, path)));
         if let Some((route, outcome)) = route.zip(outcome) {

@@ -50,7 +50,8 @@ impl Route {
     pub(super) fn new(port: u16, addresses: &HostAddresses, dialer: Dialer, own: &HostAddresses) -> Option<Self> {
         let usable = addresses.as_slice().iter().filter(|address| dialer != Dialer::Client || dialer.prefers(address));
         let mut locals = own.as_slice().iter().filter(|address| dialer.prefers(address));
-        let (mut ways, mut preferred) = (Vec::new(), Vec::new());
+        let mut ways = Vec::new();
+        let mut preferred = Vec::new();
         for address in usable {
             let local = if own.are_several() && dialer.prefers(address) { locals.next() } else { None };
             preferred.push(local.is_some() || (!own.are_several() && ways.is_empty()));

@@ -61,8 +61,10 @@ fn a_process_prefers_the_networks_that_it_has_for_its_traffic() {
 
 #[tokio::test]
 async fn lanes_use_both_networks_also_after_a_restart() {
-    let ((peer, _listener), dir) = (listener().await, tempfile::tempdir().unwrap());
-    let (before, after) = (networks(Dialer::Client, TWO), networks(Dialer::Client, TWO));
+    let (peer, _listener) = listener().await;
+    let dir = tempfile::tempdir().unwrap();
+    let before = networks(Dialer::Client, TWO);
+    let after = networks(Dialer::Client, TWO);
     assert!(before.learn(table(&peer, TWO)) && !before.learn(table(&peer, TWO)));
     before.save(dir.path()).unwrap();
     after.load(dir.path());
@@ -82,7 +84,8 @@ async fn a_connection_leaves_a_dead_path_and_only_refusals_on_all_paths_prove_a_
     };
     let first = bound([127, 0, 0, 2], 0);
     let peer = Endpoint::new("127.0.0.2", first.local_addr().unwrap().as_socket().unwrap().port());
-    let (second, networks) = (bound([127, 0, 0, 3], peer.port()), networks(Dialer::Client, TWO));
+    let second = bound([127, 0, 0, 3], peer.port());
+    let networks = networks(Dialer::Client, TWO);
     let failure = async || networks.connect(&peer, Some(0)).await.unwrap_err().kind();
     assert_eq!(failure().await, io::ErrorKind::ConnectionRefused);
 

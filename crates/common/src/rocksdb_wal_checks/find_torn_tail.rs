@@ -103,7 +103,8 @@ fn first_invalid_write(log: &mut impl Read, has_sequences: bool) -> io::Result<O
     let mut block = Vec::with_capacity(BLOCK);
     let mut block_at = 0;
     // The start offset of the fragmented write being read, and the lowest sequence number allowed for the next write.
-    let (mut write_at, mut next_sequence) = (None, 0);
+    let mut write_at = None;
+    let mut next_sequence = 0;
     loop {
         block.clear();
         log.by_ref().take(BLOCK as u64).read_to_end(&mut block)?;
@@ -112,7 +113,8 @@ fn first_invalid_write(log: &mut impl Read, has_sequences: bool) -> io::Result<O
             let here = block_at + at as u64;
             let broken = |why| Ok(Some((write_at.unwrap_or(here), why)));
             let Some(header) = block.get(at..at + HEADER) else { return broken(TailDamage::Short) };
-            let (length, kind) = (usize::from(u16::from_le_bytes([header[4], header[5]])), header[6]);
+            let length = usize::from(u16::from_le_bytes([header[4], header[5]]));
+            let kind = header[6];
             if RECYCLED.contains(&kind) || ALSO_RECYCLED.contains(&kind) {
                 return broken(TailDamage::Endless);
             }

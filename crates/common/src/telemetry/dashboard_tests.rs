@@ -64,7 +64,8 @@ fn too_short(dashboard: &Value) -> Vec<&str> {
 
 #[test]
 fn every_panel_has_enough_samples_at_the_default_export_interval() {
-    let (mut checked, mut empty) = (0, Vec::new());
+    let mut checked = 0;
+    let mut empty = Vec::new();
     for file in fs::read_dir(Path::new(DEPLOY).join("grafana")).unwrap().map(|entry| entry.unwrap().path()) {
         if file.extension().is_some_and(|extension| extension == "json") {
             let dashboard: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();

@@ -69,7 +69,8 @@ impl From<&pb::Latency> for Snapshot {
 impl Snapshot {
     /// Returns the histogram that holds the samples of all `parts`.
     pub fn merge(parts: impl IntoIterator<Item = Self>) -> Self {
-        let (mut buckets, mut sum_us) = (BTreeMap::<u64, u64>::new(), 0_u64);
+        let mut buckets = BTreeMap::<u64, u64>::new();
+        let mut sum_us = 0_u64;
         for part in parts {
             sum_us = sum_us.saturating_add(part.sum_us);
             for (bound_us, count) in part.buckets {
@@ -127,7 +128,8 @@ fn upper_bound(bucket: usize) -> u64 {
     if bucket < SUB_BUCKETS {
         return bucket;
     }
-    let (power, quarter) = (bucket / SUB_BUCKETS + 1, bucket % SUB_BUCKETS);
+    let power = bucket / SUB_BUCKETS + 1;
+    let quarter = bucket % SUB_BUCKETS;
     (1 << power) + ((quarter + 1) << (power - 2)) - 1
 }
 

@@ -30,7 +30,8 @@ impl<V: Ord> WriteAges<V> {
         if self.samples.len() > MAX_SAMPLES {
             // Without a sample, its versions count as written at the next one. Drop the one that matters least.
             let error = |i: usize| {
-                let (before, after) = (self.samples[i - 1].1, self.samples[i + 1].1);
+                let before = self.samples[i - 1].1;
+                let after = self.samples[i + 1].1;
                 (after - before).as_micros() * 1024 / (now - before).as_micros().max(1)
             };
             let least = (1..MAX_SAMPLES).min_by_key(|i| error(*i)).expect("there are inner samples");

@@ -73,7 +73,8 @@ impl SealPolicy {
     /// their stripes' ratio, and local ones in full.
     pub fn sealed_width(self, usage: LayerUsage) -> u64 {
         let k = self.scheme.data_shards() as u64;
-        let (coded, stored) = (u64::from(usage.coded_blocks), u64::from(usage.stripe_widths) * k);
+        let coded = u64::from(usage.coded_blocks);
+        let stored = u64::from(usage.stripe_widths) * k;
         // Padding makes uncompressed stripes larger than their blocks, which is no ratio.
         let is_compressed = self.compression != Compression::None && stored < u64::from(usage.stripe_blocks);
         let coded = if is_compressed { (coded * stored).div_ceil(usage.stripe_blocks.into()) } else { coded };
@@ -109,8 +110,11 @@ impl SealPolicy {
 /// Returns what new `blocks`, spread evenly over `layers`, take in the whole pool once the policy is done with them.
 /// Each layer is padded to whole shards, or stays on the replicas if that is smaller.
 pub fn settled_blocks(scheme: Scheme, blocks: u64, layers: u64) -> u64 {
-    let (k, m, layers) = (scheme.data_shards() as u64, scheme.parity_shards() as u64, layers.max(1));
+    let k = scheme.data_shards() as u64;
+    let m = scheme.parity_shards() as u64;
+    let layers = layers.max(1);
     let of_layer = |blocks: u64| (blocks * (m + 1)).min(blocks.div_ceil(k) * (k + m));
-    let (each, larger) = (blocks / layers, blocks % layers);
+    let each = blocks / layers;
+    let larger = blocks % layers;
     of_layer(each) * (layers - larger) + of_layer(each + 1) * larger
 }

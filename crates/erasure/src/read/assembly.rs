@@ -108,7 +108,8 @@ impl Sources<'_> {
         if let Some(fetched) = self.fetched(range) {
             return Ok(fetched);
         }
-        let (scheme, position) = (self.header.scheme(), range.position);
+        let scheme = self.header.scheme();
+        let position = range.position;
         let at = |position| Some((position, self.fetched(&ShardRange { position, offsets: range.offsets.clone() })?));
         let available: Vec<_> = scheme.positions().filter_map(at).take(scheme.data_shards()).collect();
         if available.len() < scheme.data_shards() {

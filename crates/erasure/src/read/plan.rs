@@ -85,14 +85,16 @@ impl ShardRange {
 
     /// Returns, for each data shard that has a part of the frames of `wanted`, the smallest range that covers it.
     pub(super) fn of_blocks(header: &StripeHeader, wanted: BlockBitmap) -> Result<Vec<Self>, ReadError> {
-        let (size, width) = (header.block_size().bytes(), usize::from(header.width()));
+        let size = header.block_size().bytes();
+        let width = usize::from(header.width());
         let mut ranges: Vec<Self> = Vec::new();
         let mut covered = 0;
         for block in wanted.iter() {
             let stored = header.frame_of(header.rank(block).ok_or(ReadError::NoSuchBlock { block })?).stored;
             let end = stored.end.div_ceil(size);
             for in_stream in covered.max(stored.start / size)..end {
-                let (position, offset) = (ShardPosition::new((in_stream / width) as u8), (in_stream % width) as u16);
+                let position = ShardPosition::new((in_stream / width) as u8);
+                let offset = (in_stream % width) as u16;
                 match ranges.last_mut() {
                     Some(last) if last.position == position => last.offsets.end = offset + 1,
                     _ => ranges.push(Self { position, offsets: offset..offset + 1 }),

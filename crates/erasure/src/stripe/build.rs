@@ -198,7 +198,8 @@ fn check_q(folds: &[u128], q: &Shard, block_size: BlockSize) -> Result<(), Build
 
 /// Returns the XOR of all pieces of 16 bytes, the last one padded with zeros.
 fn fold(bytes: &[u8]) -> u128 {
-    let ((pieces, rest), mut last) = (bytes.as_chunks::<16>(), [0; 16]);
+    let (pieces, rest) = bytes.as_chunks::<16>();
+    let mut last = [0; 16];
     last[..rest.len()].copy_from_slice(rest);
     pieces.iter().fold(u128::from_ne_bytes(last), |sum, piece| sum ^ u128::from_ne_bytes(*piece))
 }

@@ -127,7 +127,8 @@ impl StripeHeader {
 
     /// Appends the header's [`Self::encoded_len`] bytes.
     pub fn encode(&self, out: &mut impl bytes::BufMut) {
-        let (k, m) = (self.scheme.data_shards() as u8, self.scheme.parity_shards() as u8);
+        let k = self.scheme.data_shards() as u8;
+        let m = self.scheme.parity_shards() as u8;
         let version = match self.checksum {
             ChecksumKind::Crc32c => CRC32C_VERSION,
             ChecksumKind::Xxh3 => XXH3_VERSION,

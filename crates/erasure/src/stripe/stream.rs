@@ -56,7 +56,8 @@ impl Stream {
         count: usize,
     ) -> Result<Bytes, u8> {
         let size = header.block_size().bytes();
-        let (mut data, mut decompressor) = (Vec::with_capacity(count * size), Decompressor::default());
+        let mut data = Vec::with_capacity(count * size);
+        let mut decompressor = Decompressor::default();
         let mut ranks = ranks.peekable();
         while let Some(&(block, first)) = ranks.peek() {
             let frame = header.frame_of(first);
@@ -73,7 +74,8 @@ impl Stream {
     fn get(&self, range: Range<usize>) -> Bytes {
         let mut joined = Vec::new();
         for (start, part) in &self.parts {
-            let (from, to) = (range.start.max(*start), range.end.min(start + part.len()));
+            let from = range.start.max(*start);
+            let to = range.end.min(start + part.len());
             if (from..to) == range {
                 return part.slice(from - start..to - start);
             } else if from < to {

@@ -49,7 +49,8 @@ fn incompressible_data_is_stored_as_without_compression() {
     let mut random = Random(2);
     for format in formats(64) {
         for count in [1, 9, 256] {
-            let (blocks, data) = (random.subset(BlockBitmap::FULL, count), random.bytes(count * 64));
+            let blocks = random.subset(BlockBitmap::FULL, count);
+            let data = random.bytes(count * 64);
             let plain = Sample::of(StripeFormat { compression: Compression::None, ..format }, blocks, data.clone());
             let sample = Sample::of(format, blocks, data);
             assert_eq!((sample.header, sample.shards), (plain.header, plain.shards));

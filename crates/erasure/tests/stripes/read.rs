@@ -20,10 +20,12 @@ fn any_blocks_and_shards_come_from_any_k_shards() {
     for format in formats(32) {
         for count in [1, 2, 9, 17 + random.below(239), 256] {
             let sample = Sample::mixed(format, count, &mut random);
-            let (header, blocks) = (&sample.header, sample.header.blocks());
+            let header = &sample.header;
+            let blocks = sample.header.blocks();
             assert!(count < 256 || header.compression() == format.compression);
             for avoided in erasures(format.scheme) {
-                let (some, start) = (1 + random.below(count.min(12)), random.below(count));
+                let some = 1 + random.below(count.min(12));
+                let start = random.below(count);
                 let run = blocks.iter().skip(start).take(1 + random.below(count)).collect();
                 for wanted in [blocks, run, random.subset(blocks, 1), random.subset(blocks, some)] {
                     check_read(&sample, wanted, avoided);
@@ -121,7 +123,8 @@ fn any_number_of_flipped_bits_gives_the_data_or_an_error() {
     let mut random = Random(9);
     for format in formats(32) {
         let mut sample = Sample::mixed(format, 40, &mut random);
-        let (wanted, intact) = (sample.header.blocks(), sample.shards.clone());
+        let wanted = sample.header.blocks();
+        let intact = sample.shards.clone();
         let (data, checksums) = sample.expected(wanted);
         let plan = ReadPlan::new(&sample.header, wanted, PositionSet::EMPTY).unwrap().widened(PositionSet::EMPTY);
         let mut failed = false;
@@ -143,7 +146,8 @@ fn any_number_of_flipped_bits_gives_the_data_or_an_error() {
 #[test]
 fn answers_and_arguments_that_do_not_fit_are_errors() {
     let sample = Sample::of(format("2+1", Compression::None, 2), (0..4).collect(), b"aabbccdd".to_vec());
-    let (header, wanted) = (&sample.header, BlockBitmap::from_iter([0]));
+    let header = &sample.header;
+    let wanted = BlockBitmap::from_iter([0]);
     let checksums = sample.expected(wanted).1;
     for (position, offset, data) in [(0, 0, "a"), (0, 1, "aa"), (0, u16::MAX, "aa"), (1, 0, "aa"), (200, 0, "aa")] {
         let fragment = Fragment { position: ShardPosition::new(position), offset, data: data.into() };

@@ -25,7 +25,8 @@ fuzz_target!(|bytes: &[u8]| {
         minimum_block: 1,
     };
     let tls = [Tls::Disabled, Tls::Forced, Tls::Started][usize::from(first >> 1) % 3];
-    let (mut input, mut output) = (BytesMut::from(rest), BytesMut::new());
+    let mut input = BytesMut::from(rest);
+    let mut output = BytesMut::new();
     let mut handshake = Handshake::begin(tls, &mut output);
     loop {
         let Ok(event) = handshake.advance(&mut input, &mut output) else { return };

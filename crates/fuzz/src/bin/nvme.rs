@@ -18,7 +18,9 @@ fuzz_target!(|bytes: &[u8]| {
     if first & 2 != 0 {
         return rest.split_first_chunk().map_or((), |(entry, data)| check_command(*entry, data));
     }
-    let (mut input, mut framing, expects_data) = (BytesMut::from(rest), None, first & 1 != 0);
+    let mut input = BytesMut::from(rest);
+    let mut framing = None;
+    let expects_data = first & 1 != 0;
     let limit = if expects_data { MAX_TRANSFER } else { MAX_IN_CAPSULE };
     loop {
         let before = input.len();

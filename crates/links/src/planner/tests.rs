@@ -10,7 +10,8 @@ fn ids(ids: &[u32]) -> Vec<SdsId> {
 }
 
 fn pg(replicas: &[u32], in_sync: &[u32], min_in_sync: usize) -> PgShape {
-    let (replicas, in_sync) = (ids(replicas), ids(in_sync));
+    let replicas = ids(replicas);
+    let in_sync = ids(in_sync);
     PgShape { pool: POOL, replicas, in_sync, min_in_sync, holders: Vec::new(), min_holders: 0 }
 }
 

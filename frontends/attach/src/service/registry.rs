@@ -137,7 +137,8 @@ impl Registry {
         let Some(attachment) = found else {
             return Ok(pb::DetachReply::default());
         };
-        let (detached, record) = (attachment.to_message(), attachment.record());
+        let detached = attachment.to_message();
+        let record = attachment.record();
         self.remove(&attachment, request.force)?;
         info!(volume = record.volume, force = request.force, "volume detached");
         Ok(pb::DetachReply { detached: Some(detached), client_dir: record.client_dir.display().to_string() })
@@ -147,7 +148,8 @@ impl Registry {
     pub(super) fn list(&self) -> Vec<pb::Attachment> {
         let mut silent_clients = HashMap::new();
         let describe = |attachment: &Arc<Attachment>| {
-            let (message, dir) = (attachment.to_message(), attachment.record().client_dir);
+            let message = attachment.to_message();
+            let dir = attachment.record().client_dir;
             if message.state() != AttachmentState::Active {
                 return message;
             }
@@ -203,7 +205,8 @@ impl Registry {
 
     /// Adds an attachment, unless one with the same name or volume exists. Returns that one.
     fn insert(&self, attachment: &Arc<Attachment>) -> Result<Option<Arc<Attachment>>, Status> {
-        let (record, mut table) = (attachment.record(), lock(&self.table));
+        let record = attachment.record();
+        let mut table = lock(&self.table);
         let same_volume = || table.attachments.values().find(|known| is_same_volume(&known.record(), &record));
         if let Some(existing) = table.attachments.get(&record.volume).or_else(same_volume) {
             return Ok(Some(Arc::clone(existing)));
@@ -235,7 +238,8 @@ impl Registry {
 
     /// Drops a removed attachment from the table. The caller still holds its change, so that nobody finds it removed.
     fn forget(&self, attachment: &Attachment) {
-        let (name, mut table) = (attachment.record().volume, lock(&self.table));
+        let name = attachment.record().volume;
+        let mut table = lock(&self.table);
         table.attachments.remove(&name);
         table.last_used = Instant::now();
     }
@@ -257,7 +261,8 @@ impl Registry {
 
     /// Reconciles an attachment in a thread of its own, because that can block while the device's IO is paused.
     fn reconcile(self: &Arc<Self>, attachment: Arc<Attachment>) {
-        let (registry, name) = (Arc::clone(self), attachment.record().volume);
+        let registry = Arc::clone(self);
+        let name = attachment.record().volume;
         if !lock(&self.table).reconciling.insert(name.clone()) {
             return;
         }
@@ -317,7 +322,8 @@ fn new_record(request: &AttachRequest) -> Result<(Record, MappedVolumeInfo), Sta
 }
 
 fn name_is_taken(by: &pb::Attachment) -> Status {
-    let (path, id) = (&by.path, by.volume_id);
+    let path = &by.path;
+    let id = by.volume_id;
     Status::failed_precondition(format!("{path} is another volume (id {id}) that had this name; detach it first"))
 }
 

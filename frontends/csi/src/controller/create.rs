@@ -62,7 +62,8 @@ impl ValidatedRequest {
             Some(Some(Type::Snapshot(source))) => Some((Kind::Snapshot, source.snapshot_id.clone())),
             Some(Some(Type::Volume(source))) => Some((Kind::Volume, source.volume_id.clone())),
         };
-        let (keys, range) = (class.keys(&request.secrets)?, SizeRange::parse(request.capacity_range)?);
+        let keys = class.keys(&request.secrets)?;
+        let range = SizeRange::parse(request.capacity_range)?;
         Ok(Self { name, class, keys, range, minimum, source, owner: owner_labels(&request.parameters)? })
     }
 
@@ -75,7 +76,8 @@ impl ValidatedRequest {
             pool.check_not_full()?;
             let key = self.keys.as_ref().and_then(KeyRing::first).map(|key| key.new_volume_key()).transpose();
             let wrapped_key = key.map_err(|error| Status::internal(error.to_string()))?.unwrap_or_default();
-            let (name, pool) = (self.name.clone(), by_id(pool.id));
+            let name = self.name.clone();
+            let pool = by_id(pool.id);
             let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
             let volume = mdm_write!(cluster.mdm, Admin.create_volume(request)).map_err(to_status)?;
             return self.finish(cluster, volume).await;

@@ -31,7 +31,8 @@ pub(super) async fn create(
     cluster: Cluster,
     request: csi::CreateVolumeGroupSnapshotRequest,
 ) -> Result<csi::CreateVolumeGroupSnapshotResponse, Status> {
-    let (name, sources) = (required("name", &request.name)?, &request.source_volume_ids);
+    let name = required("name", &request.name)?;
+    let sources = &request.source_volume_ids;
     if !(1..=MAX_MEMBERS).contains(&sources.len()) {
         let count = sources.len();
         return Err(Status::invalid_argument(format!("a {KIND} has 1 to {MAX_MEMBERS} volumes, not {count}")));
@@ -66,7 +67,8 @@ pub(super) async fn delete(
     cluster: Cluster,
     request: csi::DeleteVolumeGroupSnapshotRequest,
 ) -> Result<csi::DeleteVolumeGroupSnapshotResponse, Status> {
-    let (id, done) = (&request.group_snapshot_id, csi::DeleteVolumeGroupSnapshotResponse {});
+    let id = &request.group_snapshot_id;
+    let done = csi::DeleteVolumeGroupSnapshotResponse {};
     let Some((owner, group)) = parse_handle(id)? else { return Ok(done) };
     cluster.check_may_delete(KIND, id, owner)?;
     let members = members(&cluster, group).await?;

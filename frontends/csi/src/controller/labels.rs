@@ -27,7 +27,8 @@ impl Cluster {
         if labels.is_empty() {
             return Ok(());
         }
-        let (kind, labels) = (EntityKind::Volume.into(), labels.into_iter().collect());
+        let kind = EntityKind::Volume.into();
+        let labels = labels.into_iter().collect();
         let request = SetLabelsRequest { request: None, kind, name: by_id(volume), labels };
         mdm_write!(self.mdm, Properties.set_labels(request)).map(drop).map_err(to_status)
     }

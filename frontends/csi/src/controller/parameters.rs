@@ -44,7 +44,8 @@ impl Class {
             parameters,
             &["pool", "iopsLimit", "bandwidthLimit", "encrypted", "backupSchedule"],
         )?;
-        let (class, mutable) = (Limits::from_parameters(parameters)?, Limits::parse(mutable)?);
+        let class = Limits::from_parameters(parameters)?;
+        let mutable = Limits::parse(mutable)?;
         let flag = |text: &str| text.parse().map_err(|_| "use \"true\" or \"false\"".to_owned());
         Ok(Self {
             pool: parameters.get("pool").filter(|pool| !pool.is_empty()).cloned(),

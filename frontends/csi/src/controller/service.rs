@@ -40,7 +40,8 @@ impl Service {
         A: Send + 'static,
         F: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let (cluster, request) = (self.connector.connect().await?, request.into_inner());
+        let cluster = self.connector.connect().await?;
+        let request = request.into_inner();
         let work = async move {
             let started = Instant::now();
             loop {

@@ -42,7 +42,8 @@ impl SizeRange {
         let why = if bytes > MAX_BYTES {
             format!("a volume has at most {}, and {} were requested", format_size(MAX_BYTES), format_size(bytes))
         } else if minimum > self.limit {
-            let (limit, minimum) = (format_size(self.limit), format_size(minimum));
+            let limit = format_size(self.limit);
+            let minimum = format_size(minimum);
             format!("the size is limited to {limit}, but {needed_by} needs {minimum}")
         } else if bytes > self.limit {
             format!("no multiple of {BLOCK} bytes lies between {} and the limit of {}", self.required, self.limit)

@@ -124,7 +124,8 @@ pub(super) async fn validate(
 
 /// Converts a volume for a response. It has no context, so that a static PersistentVolume needs only its handle.
 pub(super) fn describe(cluster: &Cluster, volume: &pb::Volume) -> csi::Volume {
-    let (volume_id, capacity_bytes) = (cluster.handle(volume.id), csi::signed(volume.size_bytes));
+    let volume_id = cluster.handle(volume.id);
+    let capacity_bytes = csi::signed(volume.size_bytes);
     csi::Volume { volume_id, capacity_bytes, ..csi::Volume::default() }
 }
 

@@ -24,7 +24,8 @@ pub(super) struct Device {
 
 impl Device {
     pub(super) async fn open(node: &Node, attachment: &Attachment) -> Result<Self, Status> {
-        let (link, path) = (node.attachments.link(attachment), attachment.device.clone());
+        let link = node.attachments.link(attachment);
+        let path = attachment.device.clone();
         let failed = |link: PathBuf, error| Status::unavailable(format!("cannot open {}: {error}", link.display()));
         blocking(move || Self::open_link(&link, path).map_err(|error| failed(link, error))).await
     }
@@ -39,7 +40,8 @@ impl Device {
             let link = link.symlink_metadata()?;
             io::Result::Ok(format!("{path} {} {}.{:09}", link.ino(), link.mtime(), link.mtime_nsec()))
         };
-        let (attachment_id, file) = (identify()?, File::open(link)?);
+        let attachment_id = identify()?;
+        let file = File::open(link)?;
         let number = file.metadata()?.rdev();
         if identify()? != attachment_id || std::fs::metadata(&path)?.rdev() != number {
             return Err(io::Error::other("the device has just been replaced"));

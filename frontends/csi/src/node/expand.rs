@@ -19,7 +19,8 @@ impl LockedVolume {
         let device = Device::open(&self.node, &self.node.attachments.usable(&record).await?).await?;
         let size = self.wait_for_size(handle, &device, required).await?;
         if limit > 0 && size > limit {
-            let (size, limit) = (format_size(size), format_size(limit));
+            let size = format_size(size);
+            let limit = format_size(limit);
             return Err(Status::out_of_range(format!("it has {size}, more than the limit of {limit}")));
         }
         if record.access.block {
@@ -44,7 +45,8 @@ impl LockedVolume {
             if size >= required.max(volume_size) {
                 return Ok(size);
             } else if !deadline.wait().await {
-                let (has, wanted) = (format_size(size), format_size(required.max(volume_size)));
+                let has = format_size(size);
+                let wanted = format_size(required.max(volume_size));
                 // Not OUT_OF_RANGE, which the kubelet takes as final: the client's cluster map may be out of date.
                 let message = format!("its device still has {has}, not {wanted}; see `pflex status`");
                 return Err(Status::unavailable(message));

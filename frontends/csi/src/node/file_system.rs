@@ -129,7 +129,8 @@ fn has_room(superblock: &Output, device_bytes: u64) -> Option<bool> {
     const FIXED_BLOCKS: u64 = 53;
     const DESCRIPTOR_BYTES: u64 = 64;
     let number = |key| superblock.field(key, ':')?.parse::<u64>().ok();
-    let (blocks, block_bytes) = (number("Block count")?, number("Block size").filter(|size| *size > 0)?);
+    let blocks = number("Block count")?;
+    let block_bytes = number("Block size").filter(|size| *size > 0)?;
     let group_blocks = number("Blocks per group").filter(|blocks| *blocks > 0)?;
     let unused = (device_bytes / block_bytes).saturating_sub(blocks);
     if !blocks.saturating_sub(number("First block")?).is_multiple_of(group_blocks) {

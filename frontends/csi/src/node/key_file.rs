@@ -127,7 +127,8 @@ fn added_key(line: &str) -> Option<(&str, BTreeSet<u64>)> {
 
 /// The directory belongs to the client's user, who must not be able to make root read or write another file.
 fn read(path: &Path) -> io::Result<Zeroizing<String>> {
-    let (mut text, flags) = (Zeroizing::new(String::new()), OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC);
+    let mut text = Zeroizing::new(String::new());
+    let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match rustix::fs::open(path, flags, Mode::empty()) {
         Ok(file) => File::from(file).take(MAX_FILE_BYTES).read_to_string(&mut text).map(|_| text),
         Err(rustix::io::Errno::NOENT) => Ok(text),
@@ -137,7 +138,8 @@ fn read(path: &Path) -> io::Result<Zeroizing<String>> {
 
 /// The file is not synced: it is on a tmpfs, and after a reboot each volume is staged again.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
-    let (temporary, dir) = (path.with_extension("new"), std::fs::metadata(path.with_file_name("."))?);
+    let temporary = path.with_extension("new");
+    let dir = std::fs::metadata(path.with_file_name("."))?;
     let _ = std::fs::remove_file(&temporary);
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
     std::os::unix::fs::fchown(&file, Some(dir.uid()), Some(dir.gid()))?;

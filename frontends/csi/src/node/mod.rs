@@ -111,7 +111,8 @@ impl Node {
         id: VolumeId,
         work: impl FnOnce(LockedVolume) -> F + Send + 'static,
     ) -> Result<T, Status> {
-        let (node, output) = (Arc::clone(self), self.records.path(id, "output"));
+        let node = Arc::clone(self);
+        let output = self.records.path(id, "output");
         let locked = async move {
             let commands = CommandRunner::lock(&output).await?;
             let outcome = work(LockedVolume { node, id, commands }).await;

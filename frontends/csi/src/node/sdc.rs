@@ -33,7 +33,8 @@ impl Sdc {
 
     pub(super) async fn lookup(&self, handle: Handle) -> Result<Lookup, Status> {
         let reply = self.request(move |dir| sdc_socket::lookup(dir, &handle.reference())).await?;
-        let (client, cluster) = (&reply.client, &reply.cluster_id);
+        let client = &reply.client;
+        let cluster = &reply.cluster_id;
         if *cluster != handle.cluster.to_string() {
             let remedy = "check the PersistentVolume's volumeHandle";
             return Ok(Lookup::NotMapped(format!("client {client} belongs to another cluster ({cluster}); {remedy}")));
@@ -70,7 +71,8 @@ impl Sdc {
 
     /// Whether the storage servers confirm that no part of the volume holds data.
     pub(super) async fn is_blank(&self, volume: &MappedVolumeInfo) -> Result<bool, Status> {
-        let (id, mut offset) = (volume.volume_id, 0);
+        let id = volume.volume_id;
+        let mut offset = 0;
         while offset < volume.size_bytes {
             let reply = self.request(move |dir| sdc_socket::find_data(dir, id, offset)).await?;
             if let Some(refusal) = reply.refusal {

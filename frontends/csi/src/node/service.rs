@@ -115,7 +115,8 @@ impl pb::node_server::Node for Service {
         if request.volume_capability.is_some() {
             Capability::parse(request.volume_capability.as_ref())?;
         }
-        let (handle, range) = (handle(&request.volume_id)?, request.capacity_range.unwrap_or_default());
+        let handle = handle(&request.volume_id)?;
+        let range = request.capacity_range.unwrap_or_default();
         let (Ok(size), Ok(limit)) = (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) else {
             return Err(Status::invalid_argument("the capacity range has a negative size"));
         };
@@ -145,7 +146,8 @@ impl pb::node_server::Node for Service {
     }
 
     async fn node_get_info(&self, _: Request<pb::NodeGetInfoRequest>) -> Reply<pb::NodeGetInfoResponse> {
-        let (node_id, max_volumes_per_node) = (self.0.id.clone(), signed(MAX_ATTACHMENTS as u64));
+        let node_id = self.0.id.clone();
+        let max_volumes_per_node = signed(MAX_ATTACHMENTS as u64);
         Ok(Response::new(pb::NodeGetInfoResponse { node_id, max_volumes_per_node }))
     }
 }

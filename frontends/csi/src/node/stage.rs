@@ -73,7 +73,8 @@ impl LockedVolume {
     /// Waits for the mapping, and gives the client the keys of an encrypted volume. The request's own Secret must open
     /// the volume, even if the client already has the key for another claim.
     async fn unlock(&self, request: &StageRequest) -> Result<MappedVolumeInfo, Status> {
-        let (sdc, key_file) = (&self.node.sdc, &self.node.key_file);
+        let sdc = &self.node.sdc;
+        let key_file = &self.node.key_file;
         let wrong_key = || {
             Status::invalid_argument(
                 "the key in the node-stage Secret does not open it; use the key with which it was created or rotated",
@@ -114,7 +115,8 @@ impl LockedVolume {
                 return Err(Status::failed_precondition(message));
             }
         };
-        let (path, is_same) = (&record.staging_path, record.access == request.access);
+        let path = &record.staging_path;
+        let is_same = record.access == request.access;
         if !record.is_staged && (*path != request.path || !is_same) {
             self.tear_down(&record).await.map(|()| None)
         } else if *path != request.path {

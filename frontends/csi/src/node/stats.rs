@@ -60,7 +60,8 @@ impl Node {
 impl StatfsInFlight {
     /// The inner error is a problem of the file system.
     async fn statfs(&self, id: VolumeId, path: String) -> Result<Result<StatVfs, String>, Status> {
-        let (deadline, running) = (super::Deadline::after(STATFS_TIMEOUT), Arc::clone(&self.0));
+        let deadline = super::Deadline::after(STATFS_TIMEOUT);
+        let running = Arc::clone(&self.0);
         let no_response = || Ok(Err("the file system does not answer".to_owned()));
         while !running.lock().unwrap_or_else(PoisonError::into_inner).insert(id) {
             if !deadline.wait().await {
@@ -107,6 +108,7 @@ fn only_total(bytes: u64) -> Vec<VolumeUsage> {
 }
 
 fn response(usage: Vec<VolumeUsage>, problem: Option<String>) -> NodeGetVolumeStatsResponse {
-    let (abnormal, message) = (problem.is_some(), problem.unwrap_or_else(|| "the volume is active".to_owned()));
+    let abnormal = problem.is_some();
+    let message = problem.unwrap_or_else(|| "the volume is active".to_owned());
     NodeGetVolumeStatsResponse { usage, volume_condition: Some(VolumeCondition { abnormal, message }) }
 }

@@ -39,7 +39,8 @@ pub(super) async fn reconcile(
 ) -> Result<Warnings, Error> {
     let pods = view.pods.iter().filter(|pod| matches!(pod.role(), Some(Role::Mdm | Role::Sds)));
     let nodes: BTreeSet<_> = pods.map(|pod| pod.spec.node_name.as_str()).filter(|node| !node.is_empty()).collect();
-    let (mut labels, mut warnings) = (BTreeMap::new(), Warnings::new());
+    let mut labels = BTreeMap::new();
+    let mut warnings = Warnings::new();
     for name in nodes {
         let value = kubernetes.node(name).await?.and_then(|mut node| node.metadata.labels.remove(label));
         match value.filter(|value| !value.is_empty()) {

@@ -104,7 +104,9 @@ mod tests {
 
     #[test]
     fn the_pool_waits_for_all_servers_or_for_enough_and_a_while() {
-        let (view, start, mut pool) = (healthy(), Instant::now(), FirstPool::default());
+        let view = healthy();
+        let start = Instant::now();
+        let mut pool = FirstPool::default();
         assert!(FirstPool::default().is_due(&view, &servers(3), 2, start));
         assert!(!pool.is_due(&view, &servers(1), 2, start));
         assert!(!pool.is_due(&view, &servers(1), 2, start + LATE_SERVER_WAIT));

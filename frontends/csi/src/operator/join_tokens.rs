@@ -129,7 +129,8 @@ pub(super) fn secret_name(options: &Options, role: Role) -> String {
 /// Records the cluster's id in the MDMs' Secret. Fails with [`Error::Setup`] if the release has two clusters.
 pub(super) async fn record_cluster_id(kubernetes: &Kubernetes, options: &Options, view: &View) -> Result<(), Error> {
     let id = ClusterId::from_slice(&view.status.cluster_id).map_err(|error| Error::Setup(error.to_string()))?;
-    let (id, secret) = (id.to_string(), kubernetes.secret(&secret_name(options, Role::Mdm)).await?);
+    let id = id.to_string();
+    let secret = kubernetes.secret(&secret_name(options, Role::Mdm)).await?;
     let recorded = secret.text(CLUSTER_ID);
     if let Some(evidence) = other_cluster(view, &id, recorded.as_deref()) {
         // Either cluster may be the one with the data, so the message must not advise emptying this MDM's volume.
@@ -178,9 +179,11 @@ pub(super) async fn reconcile(
     let tokens = mdm_read!(mdm, Joining.list_tokens(ListJoinTokensRequest::default()))?.tokens;
     let mut plan = plan(view, joining, &options.client_name_prefix, &token_ids(&secret), &tokens);
     let mut changes: SecretChanges = plan.remove_entries.into_iter().map(|entry| (entry, None)).collect();
-    let (mut issued, mut outcome) = (Vec::new(), Ok(plan.warnings));
+    let mut issued = Vec::new();
+    let mut outcome = Ok(plan.warnings);
     for (pod, name) in plan.issue {
-        let (kind, valid_ms) = (role.kind().into(), TOKEN_LIFETIME_MS);
+        let kind = role.kind().into();
+        let valid_ms = TOKEN_LIFETIME_MS;
         let request = CreateJoinTokenRequest { kind, name, valid_ms, ..CreateJoinTokenRequest::default() };
         match mdm_write!(mdm, Joining.create_token(request)) {
             Ok(reply) => {
@@ -254,7 +257,8 @@ mod tests {
     #[test]
     fn a_known_pod_gets_a_token_only_when_its_process_is_gone_and_it_keeps_waiting() {
         for role in [Role::Mdm, Role::Sds] {
-            let (mut view, mut pod) = (healthy(), pod(role, 0));
+            let mut view = healthy();
+            let mut pod = pod(role, 0);
             let counts = |view: &View, pod: &Pod| {
                 let plan = plan(view, &[pod], "", &BTreeMap::new(), &[]);
                 (plan.issue.len(), plan.warnings.len())

@@ -60,7 +60,8 @@ impl Kubernetes {
         let variable = |name: &str| {
             std::env::var(name).map_err(|_| format!("{name} is not set; the operator must run in a Kubernetes pod"))
         };
-        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+        let host = variable("KUBERNETES_SERVICE_HOST")?;
+        let port = variable("KUBERNETES_SERVICE_PORT")?;
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let ca_file = service_account.join("ca.crt");
         let pem = fs::read(&ca_file).map_err(|error| format!("cannot read {}: {error}", ca_file.display()))?;
@@ -84,7 +85,8 @@ impl Kubernetes {
 
     /// Lists the pods that match a label selector and a field selector.
     pub(super) async fn pods(&self, labels: &str, fields: &str) -> Result<Vec<Pod>, Error> {
-        let (mut pods, mut next) = (Vec::new(), String::new());
+        let mut pods = Vec::new();
+        let mut next = String::new();
         loop {
             let query =
                 [("labelSelector", labels), ("fieldSelector", fields), ("limit", PODS_PER_PAGE), ("continue", &next)];

@@ -59,7 +59,8 @@ mod tests {
         let view = healthy();
         let replaces = |change: fn(&mut Identity)| {
             let member = &view.status.members[1];
-            let (addresses, standing) = (member.addresses.clone(), "waiting".to_owned());
+            let addresses = member.addresses.clone();
+            let standing = "waiting".to_owned();
             let mut found = Identity { id: 4, addresses, standing, ..Identity::default() };
             change(&mut found);
             is_replaced(&view, member, &found)

@@ -103,7 +103,8 @@ impl Reconciler {
 
     /// Returns whether work is pending.
     async fn pass(&mut self) -> Result<bool, Error> {
-        let (mdm, started) = (self.connect().await?, Instant::now());
+        let mdm = self.connect().await?;
+        let started = Instant::now();
         let Some(view) = self.observe(&mdm).await? else { return Ok(false) };
         let are_secrets_due = Instant::now() >= self.secrets_due;
         let mut is_busy = false;
@@ -163,7 +164,8 @@ impl Reconciler {
         let is_active = view.is_active(mdm.tls().process_identity().ok_or_else(no_certificate)?.id);
         if std::mem::replace(&mut self.is_active, is_active) != is_active {
             tracing::info!("this operator is now {}", if is_active { "active" } else { "on standby" });
-            (self.secrets_due, self.clients_due) = (Instant::now(), Instant::now());
+            self.secrets_due = Instant::now();
+            self.clients_due = Instant::now();
         }
         if !is_active {
             return Ok(None);
@@ -216,7 +218,8 @@ impl Reconciler {
         let now = Instant::now();
         self.clients_first_seen.measure(&mut pods, now);
         if lists_all {
-            let (kubernetes, time) = (&self.kubernetes, view.status.log_time_ms);
+            let kubernetes = &self.kubernetes;
+            let time = view.status.log_time_ms;
             let outcome = removed_nodes::reconcile(kubernetes, mdm, &self.options, &pods, time).await;
             self.problems.report("remove the clients of deleted nodes", outcome);
             // After its node has restarted, a pod can be joining without being pending.
@@ -239,7 +242,8 @@ mod tests {
 
     #[test]
     fn a_new_container_or_pod_is_timed_from_when_it_was_first_seen() {
-        let (mut first_seen, start) = (FirstSeen::default(), Instant::now());
+        let mut first_seen = FirstSeen::default();
+        let start = Instant::now();
         let mut pods = [0, 1, 2].map(|number| pod(Role::Sds, number));
         first_seen.measure(&mut pods, start);
         pods[1].status.container_statuses[0].id = "restarted".into();

@@ -52,7 +52,8 @@ fn plan<'a>(policy: &Policy<'_>, pods: &'a [Pod], clients: &[SdcRow], properties
         clients.iter().filter_map(|row| row.sdc.as_ref()).map(|sdc| (sdc.name.as_str(), sdc.id)).collect();
     let mut plan = Plan::default();
     for pod in pods.iter().filter(|pod| pod.has_joined()) {
-        let (name, node) = (client_name(policy.prefix, pod), pod.spec.node_name.as_str());
+        let name = client_name(policy.prefix, pod);
+        let node = pod.spec.node_name.as_str();
         match ids.get(name.as_str()) {
             Some(&id) if nodes.get(&u64::from(id)) != Some(&node) => plan.mark.push((id, node)),
             Some(_) => {}

@@ -21,7 +21,9 @@ pub(super) enum Step<'a> {
 }
 
 pub(super) fn next_step(view: &View) -> Step<'_> {
-    let (mut pods, mut outdated, mut obstacle) = (Vec::new(), Vec::new(), None);
+    let mut pods = Vec::new();
+    let mut outdated = Vec::new();
+    let mut obstacle = None;
     for set in [&view.mdms, &view.servers] {
         if set.status.observed_generation < set.metadata.generation || set.status.update_revision.is_empty() {
             return Step::Done;
@@ -139,7 +141,8 @@ mod tests {
 
     #[test]
     fn followers_go_first_then_the_leader_then_the_servers() {
-        let (mut view, mut order) = (upgraded(), Vec::new());
+        let mut view = upgraded();
+        let mut order = Vec::new();
         view.status.leader = 2;
         while let Step::Evict(pod) = next_step(&view) {
             let name = pod.name().to_owned();

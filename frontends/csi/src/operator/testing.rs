@@ -52,7 +52,8 @@ pub(super) fn healthy() -> View {
         heard_ms_ago: Some(500),
         ..Component::default()
     };
-    let (members, components) = ((0..3).map(member).collect(), (0..3).map(server).collect());
+    let members = (0..3).map(member).collect();
+    let components = (0..3).map(server).collect();
     View {
         pods: [Role::Mdm, Role::Sds].into_iter().flat_map(|role| (0..3).map(move |number| pod(role, number))).collect(),
         mdms: set("r-mdm"),

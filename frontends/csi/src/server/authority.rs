@@ -156,7 +156,9 @@ mod tests {
 
     /// Returns what the server reads after the preface, if `frames` arrive in pieces of `piece` bytes.
     fn rewritten(frames: &[u8], piece: usize) -> Vec<u8> {
-        let (mut rewriter, mut input, mut output) = (AuthorityRewriter::new(), BytesMut::new(), Vec::new());
+        let mut rewriter = AuthorityRewriter::new();
+        let mut input = BytesMut::new();
+        let mut output = Vec::new();
         for piece in [&[0; PREFACE_BYTES], frames].concat().chunks(piece) {
             input.extend_from_slice(piece);
             while let Some(bytes) = rewriter.decode(&mut input).unwrap() {

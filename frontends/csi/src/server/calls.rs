@@ -25,7 +25,8 @@ pub(crate) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = Result<T, Status>> + Send + 'static,
 ) -> Result<Result<T, Status>, JoinError> {
     let outside_a_call = |_| Call { method: "an operation".into(), tasks: TaskTracker::new() };
-    let (call, trace) = (CURRENT.try_with(Call::clone).unwrap_or_else(outside_a_call), Context::current());
+    let call = CURRENT.try_with(Call::clone).unwrap_or_else(outside_a_call);
+    let trace = Context::current();
     let work = CURRENT.scope(call.clone(), Context::scope_optional(trace, work));
     let method = call.method;
     let mut outcome = call.tasks.spawn(async move { Outcome { result: Some(work.await), method, trace } }).await?;

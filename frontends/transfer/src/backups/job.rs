@@ -63,7 +63,8 @@ impl Job {
 
     /// Runs the job to its end, and returns the report for the MDMs.
     pub(super) async fn execute(&self) -> FinishBackupJobRequest {
-        let (job, kind) = (self.assignment.job_id, self.assignment.kind());
+        let job = self.assignment.job_id;
+        let kind = self.assignment.kind();
         let backup = self.assignment.backup.as_ref().map_or("", |backup| &backup.id);
         info!(job, ?kind, backup, "backup job started");
         let outcome = AssertUnwindSafe(self.retry()).catch_unwind().await;
@@ -103,7 +104,8 @@ impl Job {
 
     async fn retry(&self) -> Result<Outcome> {
         let mut backoff = Backoff::default();
-        let (mut reached, verified) = (None, Mutex::default());
+        let mut reached = None;
+        let verified = Mutex::default();
         loop {
             let error = match self.attempt(&verified).await {
                 Err(error) if error.is_retryable() => error,

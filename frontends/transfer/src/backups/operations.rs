@@ -86,7 +86,8 @@ impl Job {
         let reader = repository.open_backup(id).await?;
         let data_bytes = |assigned| listed(reader.backup(), assigned).map(|volume| volume.data_bytes);
         let total = self.assignment.volumes.iter().map(data_bytes).sum::<Result<u64>>()?;
-        let (mut done_bytes, mut lost) = (0, Vec::new());
+        let mut done_bytes = 0;
+        let mut lost = Vec::new();
         for assigned in &self.assignment.volumes {
             let sink = self.open(assigned, reader.backup()).await?;
             let progress = |progress: Progress| self.record_progress(done_bytes + progress.done_bytes, Some(total));
@@ -127,7 +128,8 @@ impl Job {
 
     /// Uses the newest lists of backups: a change of them does not restart the job.
     fn cleanup(&self) -> Cleanup {
-        let (job_id, assignments) = (self.assignment.job_id, self.context.assignments.borrow());
+        let job_id = self.assignment.job_id;
+        let assignments = self.context.assignments.borrow();
         let newest = assignments.jobs.iter().find(|job| job.job_id == job_id).unwrap_or(&self.assignment);
         let cluster_id = self.context.cluster.as_bytes().to_vec();
         Cleanup {

@@ -28,7 +28,8 @@ struct Worker {
 
 impl Worker {
     async fn new() -> Self {
-        let (memory, dir) = (MemoryVolumes::default(), tempfile::tempdir().unwrap());
+        let memory = MemoryVolumes::default();
+        let dir = tempfile::tempdir().unwrap();
         let context = Context {
             // Never called: these tests stop before a job reports its end.
             mdm: MdmClient::new("test", vec![Endpoint::new("127.0.0.1", 0)], &TlsContext::plaintext()),
@@ -47,9 +48,11 @@ impl Worker {
 
     /// A job on one volume. `base` is an earlier backup and its snapshot.
     fn job(&self, kind: BackupJobKind, id: &str, volume_id: u64, base: Option<(&str, u64)>) -> Job {
-        let (name, (base_backup, base_volume_id)) = ("db".to_owned(), base.unwrap_or_default());
+        let name = "db".to_owned();
+        let (base_backup, base_volume_id) = base.unwrap_or_default();
         let volumes = vec![BackupVolume { name: name.clone(), size_bytes: SIZE, ..Default::default() }];
-        let (base_backup, base_name) = (base_backup.to_owned(), name.clone());
+        let base_backup = base_backup.to_owned();
+        let base_name = name.clone();
         let assignment = BackupAssignment {
             job_id: 1,
             kind: kind.into(),

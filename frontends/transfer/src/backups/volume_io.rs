@@ -34,7 +34,8 @@ impl VolumeIo {
         let name = listed.name.clone();
         let volume = volumes.open(id).await.map_err(|error| job_error("open", &name, &error))?;
         if volume.size() != listed.size_bytes {
-            let (actual, expected) = (format_size(volume.size()), format_size(listed.size_bytes));
+            let actual = format_size(volume.size());
+            let expected = format_size(listed.size_bytes);
             return Err(Error::permanent(format!(
                 "volume {name} has {actual} in the cluster, but {expected} in the backup"
             )));
@@ -56,7 +57,8 @@ impl VolumeIo {
 
     /// Returns an offset in the last step that an earlier attempt to restore this volume has written to; 0 if none.
     pub(super) async fn restored_offset(&self) -> Result<u64> {
-        let (mut written, mut unwritten_step) = (0, self.volume.size().div_ceil(RESUME_STEP));
+        let mut written = 0;
+        let mut unwritten_step = self.volume.size().div_ceil(RESUME_STEP);
         while written / RESUME_STEP + 1 < unwritten_step {
             let step = (written / RESUME_STEP).midpoint(unwritten_step);
             match self.first_data(step * RESUME_STEP).await.map_err(|error| job_error("read", &self.name, &error))? {

@@ -46,7 +46,8 @@ pub(super) async fn run(address: String, peers: Peers, problem: watch::Sender<Op
 }
 
 pub(super) async fn serve(listener: TcpListener, peers: Peers) {
-    let (handshakes, connections) = (ConnectionSlots::new(MAX_HANDSHAKES), Arc::new(Semaphore::new(MAX_CONNECTIONS)));
+    let handshakes = ConnectionSlots::new(MAX_HANDSHAKES);
+    let connections = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut tasks = JoinSet::new();
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -55,7 +56,8 @@ pub(super) async fn serve(listener: TcpListener, peers: Peers) {
         };
         while tasks.try_join_next().is_some() {}
         let Some(slot) = handshakes.acquire(from.ip().to_canonical()) else { continue };
-        let (peers, connections) = (peers.clone(), Arc::clone(&connections));
+        let peers = peers.clone();
+        let connections = Arc::clone(&connections);
         tasks.spawn(async move {
             if let Err(error) = serve_connection(stream, slot, &peers, &connections).await {
                 tracing::debug!(%from, "a replication connection ended: {error}");

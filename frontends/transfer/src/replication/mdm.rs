@@ -66,7 +66,8 @@ impl Mdm {
     }
 
     pub(super) async fn confirm_point(&self, uuid: &[u8], point_id: u64, sent: Transferred) -> Result<(), MdmError> {
-        let (replication, Transferred { bytes, duration_ms }) = (Some(self.replication(uuid)), sent);
+        let replication = Some(self.replication(uuid));
+        let Transferred { bytes, duration_ms } = sent;
         mdm_read!(
             self.admin(),
             ReplicationWorkers.confirm_point(pb::ConfirmPointRequest { replication, point_id, bytes, duration_ms })

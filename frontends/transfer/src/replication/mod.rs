@@ -86,7 +86,8 @@ impl Tasks {
 impl PeerTask {
     fn start(context: &Context, assignment: &PeerAssignment, listener: &ListenerTask) -> Self {
         let peer = Arc::new(Peer::new(context, assignment.clone()));
-        let (checked, problem) = (Arc::clone(&peer), listener.problem.clone());
+        let checked = Arc::clone(&peer);
+        let problem = listener.problem.clone();
         let check = spawn(async move { checked.check_forever(|| problem.borrow().clone()).await });
         Self { drivers: HashMap::new(), _check: check, _close_connections: peer.ended.clone().drop_guard(), peer }
     }

@@ -101,7 +101,10 @@ impl Peer {
     /// Checks the link every few seconds and reports the result, or else the problem of this worker's listener.
     pub(super) async fn check_forever(&self, listen_problem: impl Fn() -> Option<String>) {
         let mut changes = self.assignment.subscribe();
-        let (mut connection, mut next, mut status, mut logged) = (None, 0, None, None);
+        let mut connection = None;
+        let mut next = 0;
+        let mut status = None;
+        let mut logged = None;
         loop {
             let assignment = Arc::clone(&changes.borrow_and_update());
             let is_invited = assignment.peer_fingerprint.is_empty();

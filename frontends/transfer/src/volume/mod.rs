@@ -144,12 +144,15 @@ impl Volume {
         range: ByteRange,
         request: impl Fn(&dyn Device, ByteRange) -> Io<'_, T> + Clone + Send + Sync + 'static,
     ) -> Result<Vec<T>, IoError> {
-        let (start, end, volume) = (range.offset.0, range.end().0, self.clone());
+        let start = range.offset.0;
+        let end = range.end().0;
+        let volume = self.clone();
         let chunks = if start < end { start / CHUNK..end.div_ceil(CHUNK) } else { 0..0 };
         let tasks = chunks.map(move |chunk| {
             let from = start.max(chunk * CHUNK);
             let part = ByteRange::new(from, end.min((chunk + 1) * CHUNK) - from);
-            let (Self { device, pacer }, request) = (volume.clone(), request.clone());
+            let Self { device, pacer } = volume.clone();
+            let request = request.clone();
             let task = tokio::spawn(async move {
                 let _permit = pacer.admit(part.length.0).await;
                 device.set_background(!pacer.is_urgent());

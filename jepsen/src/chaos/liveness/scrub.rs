@@ -41,7 +41,8 @@ pub(crate) fn scrub_all(cluster: &Cluster, stop: &dyn Fn() -> bool) -> Result<Ve
 /// Accepts the pools if none is being scrubbed, and each has had a scrub since it was listed in `earlier`.
 fn judge_ended(pools: &[Pool], earlier: &[Pool]) -> Result<(), String> {
     judge_all("pool", pools, |pool| {
-        let (name, chunks) = (&pool.name, pool.scrubbed_chunks.unwrap_or(0));
+        let name = &pool.name;
+        let chunks = pool.scrubbed_chunks.unwrap_or(0);
         if pool.scrub == "running" {
             return Some(format!("the scrub of pool {name} has not ended ({chunks} chunks compared)"));
         }

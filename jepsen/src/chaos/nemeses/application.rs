@@ -34,7 +34,8 @@ struct Progress {
 
 impl Application {
     pub(super) fn start(cluster: &Cluster, name: &str, client: Process) -> Result<Self, ClusterError> {
-        let (volume, address) = (format!("{name}-{client}"), cluster.nbd_address(client.index));
+        let volume = format!("{name}-{client}");
+        let address = cluster.nbd_address(client.index);
         cluster.expect(&format!("volume create {volume} --size {CHUNKS}MiB"), &[])?;
         cluster.expect(&format!("volume map {volume} {client}"), &[])?;
         let open = || {
@@ -51,7 +52,9 @@ impl Application {
                 let Some(progress) = shared.upgrade() else { return };
                 let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
                 progress.longest = progress.longest.max(progress.since.elapsed());
-                (progress.operations, progress.since, progress.failure) = (nth + 1, Instant::now(), result.err());
+                progress.operations = nth + 1;
+                progress.since = Instant::now();
+                progress.failure = result.err();
                 if progress.failure.is_some() {
                     return;
                 }
@@ -68,7 +71,8 @@ impl Application {
 
     pub(super) fn reset(&self) {
         let mut progress = self.progress();
-        (progress.since, progress.longest) = (Instant::now(), Duration::ZERO);
+        progress.since = Instant::now();
+        progress.longest = Duration::ZERO;
     }
 
     pub(super) fn operations(&self) -> u64 {
@@ -96,7 +100,9 @@ impl Application {
 
 /// An even step writes a block, and the next one reads it back.
 fn step(disk: &mut NbdClient, nth: u64) -> Result<(), String> {
-    let (offset, written, mut read) = ((nth / 2 % CHUNKS) << 20, (nth / 2).to_le_bytes().repeat(512), vec![0; 4_096]);
+    let offset = (nth / 2 % CHUNKS) << 20;
+    let written = (nth / 2).to_le_bytes().repeat(512);
+    let mut read = vec![0; 4_096];
     if nth.is_multiple_of(2) {
         thread::sleep(PAUSE);
         return disk.write(offset, &written, true).map_err(|error| format!("a write failed: {error}"));

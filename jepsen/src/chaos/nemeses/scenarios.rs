@@ -71,7 +71,8 @@ fn one_way_machines(round: &mut Round<'_>) -> Result<(), ClusterError> {
 }
 
 fn data_rejected(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let (port, action) = (Some(default_ports::DATA), PacketAction::Refused);
+    let port = Some(default_ports::DATA);
+    let action = PacketAction::Refused;
     let fault = NetworkFault { port, action, ..NetworkFault::from(Peers::One(server(2))) };
     let since = partition(round, &[server(1)], fault)?;
     let is_one_end = |down: Vec<String>| down == ["sds2"] || down == ["sds3"];
@@ -167,7 +168,8 @@ fn expect_eventually(round: &mut Round<'_>, what: &str, condition: impl Fn(&Clus
 
 /// Keeps waiting after a failure, because the consequences are informative.
 fn expect_servers_active(round: &mut Round<'_>, time: Duration) {
-    let (started, mut are_active) = (Instant::now(), true);
+    let started = Instant::now();
+    let mut are_active = true;
     while are_active && started.elapsed() < time && !(round.stop)() {
         // Twice, because a single query can fail during an election.
         are_active = (0..2).any(|_| round.cluster.down_servers().is_ok_and(|down| down.is_empty()));

@@ -79,7 +79,9 @@ impl<W: Write> EdnWriter<W> {
 
 impl Invocation {
     fn fields(&self, kind: &str, value: &Value) -> String {
-        let (process, f, workload) = (self.process, Keyword(&self.operation), Keyword(&self.client.0));
+        let process = self.process;
+        let f = Keyword(&self.operation);
+        let workload = Keyword(&self.client.0);
         format!(":type :{kind}, :process {process}, :f {f}, :value {}, :workload {workload}", Edn(value))
     }
 }

@@ -113,14 +113,15 @@ fn numbers(table: &Table) -> Option<String> {
     let line = |row: &Vec<String>| {
         format!("<tr>{}</tr>\n", row.iter().map(|cell| format!("<td>{}</td>", escape(cell))).collect::<String>())
     };
-    let (mut groups, mut headings) = (String::new(), String::new());
+    let mut groups = String::new();
+    let mut headings = String::new();
     for (heading, columns) in table.groups {
         groups += &format!("<th colspan=\"{}\">{heading}</th>", columns.len());
         headings.extend(columns.iter().map(|column| format!("<th>{column}</th>")));
     }
     let groups = if table.groups.len() > 1 { format!("<tr>{groups}</tr>") } else { String::new() };
-    let (body, total): (String, String) =
-        (table.rows.iter().map(line).collect(), table.total.iter().map(line).collect());
+    let body: String = table.rows.iter().map(line).collect();
+    let total: String = table.total.iter().map(line).collect();
     let head = format!("<thead>{groups}<tr>{headings}</tr></thead>");
     (!body.is_empty())
         .then(|| format!("<table class=\"numbers\">{head}\n<tbody>{body}</tbody><tfoot>{total}</tfoot></table>"))

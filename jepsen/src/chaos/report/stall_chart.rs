@@ -16,7 +16,8 @@ pub(super) fn render(summary: &Summary) -> Option<String> {
     let stalls = summary.rounds.iter().flat_map(|round| round.stall_us).flatten();
     stalls.clone().next()?;
     let scale = LogScale::covering(stalls);
-    let (rows, panels) = (summary.by_nemesis(), summary.traffic());
+    let rows = summary.by_nemesis();
+    let panels = summary.traffic();
     let width = (RIGHT - LEFT + GAP) / panels.len().max(1) as f64 - GAP;
     let bottom = TOP + rows.len() as f64 * ROW_HEIGHT;
     let centre = |row: usize| TOP + (row as f64 + 0.5) * ROW_HEIGHT;

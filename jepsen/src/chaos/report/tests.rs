@@ -20,7 +20,8 @@ struct Script(Vec<(u64, Event)>);
 impl Script {
     fn operation(&mut self, (workload, client): (&str, u32), operation: &str, span_ms: (u64, u64), outcome: Outcome) {
         let invoke = self.0.len() as u64;
-        let (workload, operation) = (workload.to_owned(), operation.to_owned());
+        let workload = workload.to_owned();
+        let operation = operation.to_owned();
         self.0.push((span_ms.0, Event::Invoke { workload, client, operation, value: json!([1, 2]) }));
         let value = if outcome == Outcome::Ok { json!([1, 2]) } else { json!("closed") };
         self.0.push((span_ms.1, Event::Complete { invoke, outcome, value }));
@@ -244,7 +245,8 @@ fn an_hour() -> Script {
     let mut random = ChaCha8Rng::seed_from_u64(1);
     let mut script = Script::default();
     for round in 0..500 {
-        let (begin_ms, kind) = (round * 7_200 + 1_000, random.random_range(0..20_u64));
+        let begin_ms = round * 7_200 + 1_000;
+        let kind = random.random_range(0..20_u64);
         let end_ms = begin_ms + random.random_range(2_000..4_000);
         script.round(&format!("kind-of-nemesis-{kind:02}"), begin_ms, end_ms, Some(end_ms + 2_000));
         for step in 0..6 {
@@ -271,7 +273,8 @@ fn the_report_of_a_bad_hour_stays_small() {
     let mut verdict = passed();
     verdict.failures = vec![format!("sds1 exited unexpectedly:\n{} {}", "x".repeat(300), "word ".repeat(60)); 5_000];
     let report = an_hour().report(&verdict);
-    let (page, timeline) = (report.file(PAGE), report.file(TIMELINE));
+    let page = report.file(PAGE);
+    let timeline = report.file(TIMELINE);
     assert!(page.len() < 1_000_000 && timeline.len() < 100_000, "{} and {} bytes", page.len(), timeline.len());
     assert!(page.contains("more problems") && !page.contains("<script"));
     report.assert_fits_the_terminal();

@@ -15,7 +15,8 @@ pub(super) fn counted(number: usize, noun: &str) -> String {
 
 /// Formats a duration with two or three significant digits.
 pub(super) fn duration(us: u64) -> String {
-    let (ms, s) = (us as f64 / 1e3, us as f64 / 1e6);
+    let ms = us as f64 / 1e3;
+    let s = us as f64 / 1e6;
     match us {
         0..9_950 => format!("{ms:.1} ms"),
         9_950..999_500 => format!("{ms:.0} ms"),

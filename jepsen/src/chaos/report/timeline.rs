@@ -76,7 +76,8 @@ impl<'a> Timeline<'a> {
     }
 
     fn faults(&mut self) {
-        let (rows, run_end_us) = (self.summary.by_nemesis(), self.summary.end_us);
+        let rows = self.summary.by_nemesis();
+        let run_end_us = self.summary.end_us;
         if rows.is_empty() {
             return;
         }
@@ -139,7 +140,8 @@ impl<'a> Timeline<'a> {
         let limit = round_up(series.intervals.iter().map(rate).fold(0.0, f64::max));
         self.value_axis(top, [0, 1, 2].map(|half| (half as f64 / 2.0, count(limit * half / 2))).into_iter());
         let curve = self.curve(series, top, |interval| Some(rate(interval) / limit as f64));
-        let (first, last) = (self.centre(series, 0), self.centre(series, series.intervals.len() - 1));
+        let first = self.centre(series, 0);
+        let last = self.centre(series, series.intervals.len() - 1);
         let area = format!("{curve}L{last:.1} {}H{first:.1}Z", self.y);
         self.canvas.path(&format!("area {}", colour(traffic)), [area]);
         self.canvas.path(&line, [curve]);
@@ -150,7 +152,8 @@ impl<'a> Timeline<'a> {
 
     fn latency(&mut self, traffic: Traffic) {
         let series = &self.summary.series[traffic as usize];
-        let (p50, maximum) = (format!("line {}", colour(traffic)), format!("maximum {}", colour(traffic)));
+        let p50 = format!("line {}", colour(traffic));
+        let maximum = format!("maximum {}", colour(traffic));
         let title = format!("{}: latency", traffic.title());
         let top = self.lane(&title, LATENCY_HEIGHT, &[(&p50, "p50"), (&maximum, "maximum")]);
         let values = series.intervals.iter().flat_map(|interval| [interval.p50_us(), interval.max_us()]).flatten();

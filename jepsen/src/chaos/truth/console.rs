@@ -25,8 +25,10 @@ pub(super) struct Console {
 
 impl Console {
     pub(super) fn start(access: &Access, cluster_dir: &Path) -> io::Result<Self> {
-        let (dir, port) = (cluster_dir.join("console"), Ports::consecutive(1));
-        let (file, address) = (dir.join("config.toml"), SocketAddr::from((Ipv4Addr::LOCALHOST, port.base())));
+        let dir = cluster_dir.join("console");
+        let port = Ports::consecutive(1);
+        let file = dir.join("config.toml");
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.base()));
         let mdms: Vec<_> = access.mdms().iter().map(|(_, address)| address.to_string()).collect();
         fs::create_dir_all(&dir)?;
         fs::write(&file, format!("mdm = {mdms:?}\ndata_dir = {:?}\nlisten = \"{address}\"\n", dir.join("data")))?;

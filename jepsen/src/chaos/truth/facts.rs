@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn a_guard_must_refuse_for_the_right_reason() {
-        let (right, wrong) = ("restart or replace MDM 1 (unreachable) first", "MDM 3 is still being added");
+        let right = "restart or replace MDM 1 (unreachable) first";
+        let wrong = "MDM 3 is still being added";
         let removals = [(0, 0, ""), (1, 4, right), (2, 6, ""), (0, 4, wrong), (1, 4, wrong), (1, 0, ""), (2, 0, "")];
         let accepted = removals.map(|(down, status, message)| facts(down).judge_removal(status, message).is_ok());
         assert_eq!(accepted, [true, true, true, false, false, false, false]);

@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_missing_finding_a_missing_event_and_a_false_alarm_are_found() {
-        let (named, silent) = (json!({"reasons": [{"code": "c", "object": "o"}]}), json!({"reasons": []}));
+        let named = json!({"reasons": [{"code": "c", "object": "o"}]});
+        let silent = json!({"reasons": []});
         let [old, new] = [7, 8].map(|revision| json!([{"kind": "io.interrupt", "object": "o", "revision": revision}]));
         let interruption = Interruption { code: "c", object: "o".into(), after: 7 };
         let verdicts = |status, events| [true, false].map(|fact| interruption.judge(status, events, fact).is_ok());

@@ -81,7 +81,8 @@ impl Truth {
 
     fn wait_for(&self, view: View, facts: &Facts) -> Result<(), String> {
         self.access.enter_network().map_err(|error| error.to_string())?;
-        let (started, mut errors) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut errors = Vec::new();
         loop {
             let is_last = started.elapsed() >= DEADLINE || is_interrupted();
             let Err(last) = view(self, facts) else { return Ok(()) };
@@ -133,7 +134,8 @@ fn output(access: &Access, words: &str) -> Result<Output, String> {
 /// Returns the status and the body of a page. Each line of `headers` ends with CRLF.
 fn get(address: SocketAddr, path: &str, headers: &str) -> Result<(u16, String), String> {
     let fetch = || {
-        let (mut stream, mut reply) = (TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?, String::new());
+        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
+        let mut reply = String::new();
         stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{headers}\r\n").as_bytes())?;
         stream.read_to_string(&mut reply).map(|_| reply)

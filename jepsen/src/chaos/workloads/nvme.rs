@@ -117,7 +117,8 @@ impl MultipathHost {
 
     /// Loses all paths, and then disconnects in order.
     fn check_findings(&mut self) -> Result<(), Halt> {
-        let (access, object) = (self.client.context.access.clone(), format!("host {NAME}"));
+        let access = self.client.context.access.clone();
+        let object = format!("host {NAME}");
         let loss = Interruption::prepare(&access, "host-no-path", object).map_err(Halt::Violation)?;
         let expect = |is_lost| loss.expect(&access, is_lost).map_err(Halt::Violation);
         (self.controller, self.abandoned) = Default::default();
@@ -132,7 +133,8 @@ impl MultipathHost {
     }
 
     fn write(&mut self, block: u64, value: u64) -> Result<(), Halt> {
-        let (data, invoke) = (self.data(block, value), self.client.invoke("write", json!([block, value])));
+        let data = self.data(block, value);
+        let invoke = self.client.invoke("write", json!([block, value]));
         self.on_any_path(|io| io.write(1, block * CHUNK, &data))?;
         self.client.complete(invoke, Outcome::Ok, json!([block, value]));
         self.values[block as usize] = value;
@@ -149,7 +151,8 @@ impl MultipathHost {
     fn verify(&mut self, block: u64) -> Result<(), Halt> {
         let invoke = self.client.invoke("read", json!(block));
         let data = self.on_any_path(|io| io.read(1, block * CHUNK, BLOCK as usize))?;
-        let (found, expected) = (decode(self.client.context.seed, block, &data), self.values[block as usize]);
+        let found = decode(self.client.context.seed, block, &data);
+        let expected = self.values[block as usize];
         self.client.complete(invoke, Outcome::Ok, json!([block, found]));
         self.checked.operations += 1;
         match found.map_err(Halt::Violation)?.as_slice() {

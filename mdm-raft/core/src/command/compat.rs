@@ -134,6 +134,7 @@ fn stored_labels<'a>(state: &'a State, kind: EntityKind, name: &str) -> Option<&
 }
 
 fn access_of(state: &State, volume: &str, sdc: &str) -> Option<Access> {
-    let (volume, sdc) = (state.entity(EntityKind::Volume, volume)?.id, state.entity(EntityKind::Sdc, sdc)?.id);
+    let volume = state.entity(EntityKind::Volume, volume)?.id;
+    let sdc = state.entity(EntityKind::Sdc, sdc)?.id;
     Some(state.mapping(volume.into(), u32::try_from(sdc).ok()?.into())?.access)
 }

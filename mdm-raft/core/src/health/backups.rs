@@ -48,7 +48,8 @@ pub fn held<'a>(
             .map(|job| job.backup.as_str())
             .collect()
     };
-    let (made, deleted) = (since(BackupJobKind::Backup), since(BackupJobKind::Delete));
+    let made = since(BackupJobKind::Backup);
+    let deleted = since(BackupJobKind::Delete);
     held.retain(|_, (id, _)| !deleted.contains(id) && !target.damaged.contains_key(*id));
     let rows: Vec<_> = match only {
         Some(volume) => state.backups().backups_of_volume(volume).collect(),
@@ -62,13 +63,15 @@ pub fn held<'a>(
 }
 
 pub fn findings(state: &State, target: &BackupTarget, inventory: Option<&Inventory>, wall_ms: u64) -> Vec<Finding> {
-    let (held, object) = (held(state, target, inventory, None), Noun::BackupTarget.named(&target.name));
+    let held = held(state, target, inventory, None);
+    let object = Noun::BackupTarget.named(&target.name);
     let problems = inventory.iter().flat_map(|(_, it)| it.problems.clone()).chain(failed_verification(state, target));
     let mut found: Vec<_> = problems.map(|why| Finding::warning(Code::BackupFailing, &object, why)).collect();
     let vanished =
         state.backups().all_volume_backups().filter(|row| row.target == target.id && !held.contains_key(&row.volume));
     let vanished = vanished.filter_map(|row| {
-        let (volume, id) = (state.volume(row.volume)?, &row.newest.as_ref()?.base.backup);
+        let volume = state.volume(row.volume)?;
+        let id = &row.newest.as_ref()?.base.backup;
         let cause = format!("has no good backup any more: {id} is missing or damaged");
         Some(Gap { volume, severity: Severity::Warning, cause, remedy: back_up(volume, target) })
     });
@@ -96,7 +99,8 @@ fn gaps<'a>(
     held: &Held<'_>,
     wall_ms: u64,
 ) -> Vec<Gap<'a>> {
-    let (allowed_ms, history) = (allowed_age_ms(schedule, policy), RunHistory::load(state, policy));
+    let allowed_ms = allowed_age_ms(schedule, policy);
+    let history = RunHistory::load(state, policy);
     let gap = |volume: &'a Volume| {
         let cause = match held.get(&volume.id) {
             Some((_, taken_ms)) if wall_ms.abs_diff(*taken_ms) <= allowed_ms => return None,

@@ -43,7 +43,8 @@ fn clocks(seen: &Observations<'_>) -> Vec<Finding> {
     let leader = leader.and_then(|member| seen.state.component_named(Kind::Mdm, &member.name()));
     let is_leader_skewed = seen.state.skewed_clocks().any(|(component, _)| Some(component) == leader);
     let finding = |(component, ahead): (Component, i64)| {
-        let (skew, side) = (format_ms(ahead.unsigned_abs()), if ahead > 0 { "ahead of" } else { "behind" });
+        let skew = format_ms(ahead.unsigned_abs());
+        let side = if ahead > 0 { "ahead of" } else { "behind" };
         let effect = match Some(component) == leader {
             true => "it is the leader, so the times of events, schedules and logins are off",
             false => "its log timestamps are off",
@@ -61,7 +62,8 @@ fn clocks(seen: &Observations<'_>) -> Vec<Finding> {
 }
 
 fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
-    let (state, object) = (seen.state, Noun::Sds.named(&sds.name));
+    let state = seen.state;
+    let object = Noun::Sds.named(&sds.name);
     let component = Component { kind: Kind::Sds, id: sds.id.get() };
     let health = state.health_of(component);
     let finding = if sds.registration.is_none() {
@@ -93,7 +95,9 @@ fn server(seen: &Observations<'_>, sds: &Sds) -> Option<Finding> {
 }
 
 fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
-    let (state, id, mut found) = (seen.state, device.id, Vec::new());
+    let state = seen.state;
+    let id = device.id;
+    let mut found = Vec::new();
     let Some(sds) = state.sds(device.sds) else { return found };
     let object = || Noun::Device.named(format!("{id} of sds {}", sds.name));
     if sds.alive && !device.alive {
@@ -122,7 +126,8 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
 }
 
 fn unreadable(seen: &Observations<'_>, id: DeviceId, object: Object, chunks: u64) -> Finding {
-    let (mut places, mut related) = (Vec::new(), vec![Noun::Device.named(id)]);
+    let mut places = Vec::new();
+    let mut related = vec![Noun::Device.named(id)];
     let examples: Vec<_> = seen.unreadable_examples.iter().filter(|chunk| chunk.device_id == id.get()).collect();
     for chunk in &examples {
         // A chunk has all layers of its tree, so the tree's snapshots and clones may need it too.

@@ -9,7 +9,8 @@ use crate::state::{
 };
 
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Vec<Finding> {
-    let (state, all) = (seen.state, pool.pg_count);
+    let state = seen.state;
+    let all = pool.pg_count;
     let mut found = Vec::from_iter(unavailable_shards(state, pool, object));
     if let blocked @ 1.. = state.capacity().count_coded_pgs(pool, seen.devices, |report| report.sealing_blocked) {
         let cause = format!(
@@ -52,7 +53,9 @@ fn degraded_pgs(state: &State, pool: &Pool, object: &Object) -> Option<Finding> 
     let degraded: Vec<&Pg> = state.pgs_of(pool.id).filter(|pg| state.pg_state(pg) == PgState::Degraded).collect();
     let survived = degraded.iter().map(|pg| state.erasure().failures_survived(pg)).min()?;
     let code = if survived > Some(0) { Code::PgsDegraded } else { Code::PgsLastReplica };
-    let (count, all, outlook) = (degraded.len(), pool.pg_count, describe_survival(survived));
+    let count = degraded.len();
+    let all = pool.pg_count;
+    let outlook = describe_survival(survived);
     Some(Finding::warning(code, object, format!("{count} of {all} placement groups are degraded, and {outlook}")))
 }
 
@@ -61,7 +64,8 @@ fn cannot_heal(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
     if state.erasure().has_domain_to_heal_in(pool) || state.pgs_of(pool.id).next().is_none() {
         return None;
     }
-    let (domains, width) = (state.erasure().fault_domains_for_rebuilds(pool), pool.width());
+    let domains = state.erasure().fault_domains_for_rebuilds(pool);
+    let width = pool.width();
     let cause = format!("its {} have devices on {}", pool.describe_redundancy(), describe_fault_domains(domains));
     Some(if domains == width {
         Finding::notice(Code::CannotHeal, object, format!("{cause}, so those of a lost one could not be rebuilt"))

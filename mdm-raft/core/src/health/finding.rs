@@ -25,7 +25,8 @@ pub struct Finding {
 
 impl Finding {
     pub fn new(code: Code, severity: Severity, object: impl Into<Object>, cause: impl Into<String>) -> Self {
-        let (object, cause) = (object.into(), cause.into());
+        let object = object.into();
+        let cause = cause.into();
         Self { code, object, related: Vec::new(), severity, cause, remedy: None, age: None, revision: None }
     }
 
@@ -75,7 +76,8 @@ impl Finding {
     }
 
     pub fn into_message(self, wall_ms: u64) -> pb::Reason {
-        let (why, since_ms) = (self.text(), self.since_ms(wall_ms));
+        let why = self.text();
+        let since_ms = self.since_ms(wall_ms);
         let general = pb::Reason::new(self.code, self.severity, self.object.into(), self.cause);
         pb::Reason { why, since_ms, remedy: self.remedy.unwrap_or(general.remedy), ..general }
     }

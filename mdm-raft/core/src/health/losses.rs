@@ -10,7 +10,8 @@ use crate::state::{
 
 pub(super) fn finding(seen: &Observations<'_>, loss: &DataLoss) -> Finding {
     let names = loss.volume_ids.iter().filter_map(|id| Some(seen.state.volume(VolumeId(*id))?.name.clone()));
-    let (names, sources): (Vec<_>, _) = (names.collect(), listed(&loss.sources));
+    let names: Vec<_> = names.collect();
+    let sources = listed(&loss.sources);
     let why = match loss.cause() {
         LossCause::ForcedPromotion => format!("an out-of-sync replica was promoted in pool {sources}"),
         LossCause::OlderFiles => format!("device {sources} continues from older files"),

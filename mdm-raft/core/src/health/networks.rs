@@ -22,7 +22,9 @@ pub(super) fn findings(state: &State) -> Vec<Finding> {
 
 fn compare(daemons: &[(Object, HostAddresses)]) -> Vec<Finding> {
     let uses = |own: &HostAddresses| Vec::from_iter(own.as_slice().iter().map(|address| address.usage.as_str()));
-    let (mut counts, mut holders, mut found) = (BTreeMap::<_, usize>::new(), BTreeMap::new(), Vec::new());
+    let mut counts = BTreeMap::<_, usize>::new();
+    let mut holders = BTreeMap::new();
+    let mut found = Vec::new();
     for (daemon, own) in daemons.iter().filter(|(_, own)| own.are_several()) {
         *counts.entry(uses(own)).or_default() += 1;
         let first = &own.as_slice()[0].host;

@@ -17,7 +17,8 @@ use crate::{
 const STUCK_AFTER: Duration = Duration::from_secs(15 * 60);
 
 pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
-    let (state, object) = (seen.state, &Noun::Pool.named(&pool.name));
+    let state = seen.state;
+    let object = &Noun::Pool.named(&pool.name);
     let mut found = redundancy(state, pool, object);
     found.extend(state.capacity().pool_space(pool, seen.devices).fullness.map(|level| match level.stage {
         Fullness::Filling => Finding::notice(Code::PoolFilling, object, level.describe()),
@@ -45,7 +46,9 @@ pub(super) fn findings(seen: &Observations<'_>, pool: &Pool) -> Vec<Finding> {
 }
 
 fn redundancy(state: &State, pool: &Pool, object: &Object) -> Vec<Finding> {
-    let (usage, all, mut found) = (state.usage_of(pool), pool.pg_count, Vec::new());
+    let usage = state.usage_of(pool);
+    let all = pool.pg_count;
+    let mut found = Vec::new();
     if usage.unavailable > 0 {
         let cause = format!(
             "{} of {all} placement groups are unavailable ({}), so their IO is blocked",
@@ -109,7 +112,8 @@ fn colocation(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Option<F
 }
 
 fn too_few_pgs(state: &State, pool: &Pool, object: &Object) -> Option<Finding> {
-    let (devices, replicas) = (pg_count::usable_devices(state, pool).count(), pool.pg_count as usize * pool.width());
+    let devices = pg_count::usable_devices(state, pool).count();
+    let replicas = pool.pg_count as usize * pool.width();
     if !pg_count::is_too_low(pool, devices) {
         return None;
     }
@@ -144,8 +148,8 @@ fn stuck_rebuild(seen: &Observations<'_>, pool: &Pool, object: &Object) -> Optio
     let job = seen.state.rebuild().open_job(pool.id, JobKind::Rebuild).filter(|job| job.state == JobState::Waiting)?;
     let waited = Some(seen.since(job.since)).filter(|waited| *waited > STUCK_AFTER)?;
     // Whole minutes, so that an alert's text does not change at each poll.
-    let (time, waits_for) =
-        (format_ms(waited.as_secs() / 60 * 60_000), seen.state.rebuild().job_waits_for(job, seen.now));
+    let time = format_ms(waited.as_secs() / 60 * 60_000);
+    let waits_for = seen.state.rebuild().job_waits_for(job, seen.now);
     let cause = format!("rebuild has been stuck for {time}: {}", waits_for.join(", "));
     Some(Finding::warning(Code::RebuildStuck, object, cause).with_age(waited))
 }

@@ -34,7 +34,8 @@ pub(super) fn findings(quorum: &Quorum, grace: Duration) -> Vec<Finding> {
     found.extend(missing_voter(quorum));
     found.extend(single_point_of_failure(quorum, grace));
     if let [old, .., new] = quorum.voter_sets.as_slice() {
-        let (old, new) = (list(old.iter().copied()), list(new.iter().copied()));
+        let old = list(old.iter().copied());
+        let new = list(new.iter().copied());
         let cause = format!("a membership change is in progress: a quorum needs majorities of both {old} and {new}");
         found.push(Finding::warning(Code::MembershipChanging, Object::MDM_GROUP, cause));
     }
@@ -213,7 +214,8 @@ fn missing_voter(quorum: &Quorum) -> Option<Finding> {
 
 fn single_point_of_failure(quorum: &Quorum, grace: Duration) -> Option<Finding> {
     let when = if grace.is_zero() { "within a minute".to_owned() } else { format!("after {}", format_duration(grace)) };
-    let (all, cost) = (quorum.voters().count(), format!("stops all changes, and all IO {when}"));
+    let all = quorum.voters().count();
+    let cost = format!("stops all changes, and all IO {when}");
     if all < 3 {
         return Some(
             Finding::notice(Code::SingleMdm, Object::MDM_GROUP, format!("one MDM failure {cost}"))
@@ -274,7 +276,8 @@ mod tests {
     fn a_lost_quorum_names_the_missing_and_when_io_stops() {
         let mut quorum = Quorum::sample(&[Up, Unreachable, Unreachable], &[]);
         quorum.members.iter_mut().for_each(|member| (member.down_for, member.is_refusing) = (Duration::ZERO, true));
-        (quorum.leader, quorum.silence) = (None, Duration::from_secs(20));
+        quorum.leader = None;
+        quorum.silence = Duration::from_secs(20);
         assert_eq!(codes(&quorum), [MdmDown, MdmDown, NoQuorum, IoStopping, StaleView]);
         let text: String = findings(&quorum).iter().map(Finding::text).collect();
         assert!(text.contains("start mdm2, mdm3") && text.contains("in 40"), "{text}");
@@ -326,12 +329,15 @@ mod tests {
     /// Returns the view of MDM 1, which has heard no leader for 20 s, after the answers of two voters and any spares.
     fn asked(has_had_quorum: bool, answers: &[Answer]) -> Quorum {
         let mut quorum = Quorum::sample(&[Up; 3], &vec![Up; answers.len() - 2]);
-        (quorum.leader, quorum.silence, quorum.has_had_quorum) = (None, Duration::from_secs(20), has_had_quorum);
+        quorum.leader = None;
+        quorum.silence = Duration::from_secs(20);
+        quorum.has_had_quorum = has_had_quorum;
         quorum.with_answers(&(2..).map(MdmId).zip(answers.iter().copied()).collect(), |_| Some(false))
     }
 
     fn says(leader: Option<u64>, silence: u64) -> Answer {
-        let (leader, silence) = (leader.map(MdmId), Duration::from_secs(silence));
+        let leader = leader.map(MdmId);
+        let silence = Duration::from_secs(silence);
         Given(PeerView { leader, silence, has_had_quorum: true, last_log: None })
     }
 

@@ -24,7 +24,8 @@ pub fn findings(
         };
         copy.into_iter().chain(missing_schedule(state, member, volume))
     });
-    let (name, object) = (&replication.name, Noun::Replication.named(&replication.name));
+    let name = &replication.name;
+    let object = Noun::Replication.named(&replication.name);
     let mut found = unprotected(&object, &gaps.collect::<Vec<_>>());
     if replication.is_restored && !replication.is_standby {
         let cause = "it was restored with the MDMs, and lacks any volume that was added after its last recovery point";

@@ -7,7 +7,8 @@ use crate::{
 };
 
 pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Finding> {
-    let (state, load) = (seen.state, TreeLoad::of(seen.state, tree)?);
+    let state = seen.state;
+    let load = TreeLoad::of(seen.state, tree)?;
     let (volume, used, limit, of) = match load.deep.first().filter(|_| load.volumes < MAX_TREE_VOLUMES) {
         Some((volume, depth)) => (*volume, *depth, load.max_depth, "stacked layers"),
         None => (
@@ -17,7 +18,8 @@ pub(super) fn finding(seen: &Observations<'_>, tree: &VolumeTree) -> Option<Find
             "volumes, snapshots and clones in its tree",
         ),
     };
-    let (object, cause) = (Noun::Volume.named(&volume.name), format!("it has {used} of {limit} {of}"));
+    let object = Noun::Volume.named(&volume.name);
+    let cause = format!("it has {used} of {limit} {of}");
     let finding = match used >= limit {
         true => Finding::warning(Code::LimitReached, object, format!("{cause}, which blocks snapshots and clones")),
         false => Finding::notice(Code::LimitNear, object, cause),

@@ -26,7 +26,8 @@ pub fn judge<'a>(explanation: &mut Explanation, findings: &'a [Finding], state: 
     } else if own.iter().any(|finding| matches!(finding.code, Code::MdmDown | Code::MdmStalled)) {
         if explanation.state != ObjectState::ComponentDown {
             // The log does not have the failure yet, or cannot without a quorum.
-            (explanation.state, explanation.causes) = (ObjectState::ComponentDown, Vec::new());
+            explanation.state = ObjectState::ComponentDown;
+            explanation.causes = Vec::new();
         }
     } else if own.iter().any(|finding| finding.severity > Severity::Info)
         && matches!(explanation.state, ObjectState::Ok | ObjectState::Alive | ObjectState::ComponentActive)

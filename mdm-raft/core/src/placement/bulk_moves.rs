@@ -21,7 +21,8 @@ const COMPARED_PGS: usize = 96;
 pub(super) fn plan(before: &[ReplicaSet], candidates: &[Candidate], quotas: &BTreeMap<DeviceId, u32>) -> Vec<Move> {
     let mut pool = Layout::new(before, candidates);
     let quota = |at: usize| count(quotas, candidates[at].device) as usize;
-    let (mut sources, mut targets) = (BinaryHeap::new(), VecDeque::new());
+    let mut sources = BinaryHeap::new();
+    let mut targets = VecDeque::new();
     for (at, pgs) in pool.pgs_on.iter().enumerate() {
         if pgs.len() > quota(at) {
             sources.push((pgs.len() - quota(at), Reverse(at)));
@@ -62,7 +63,8 @@ impl Layout {
         let index_of: BTreeMap<DeviceId, usize> = candidates.iter().enumerate().map(|(at, c)| (c.device, at)).collect();
         let indexes = |set: &ReplicaSet| set.iter().filter_map(|device| index_of.get(device).copied()).collect();
         let now: Vec<Vec<usize>> = replica_sets.iter().map(indexes).collect();
-        let (mut pgs_on, mut shared) = (vec![Vec::new(); n], vec![0; n * n]);
+        let mut pgs_on = vec![Vec::new(); n];
+        let mut shared = vec![0; n * n];
         for (pg, devices) in now.iter().enumerate() {
             for one in devices {
                 pgs_on[*one].push(pg);

@@ -68,7 +68,8 @@ impl Cluster {
 
     /// Returns the chunks on the fullest disk, in percent of the mean.
     fn fullest(&self) -> usize {
-        let (mut in_pg, mut on_disk) = (vec![0; self.pgs.len()], vec![0; self.disks.len() + 1]);
+        let mut in_pg = vec![0; self.pgs.len()];
+        let mut on_disk = vec![0; self.disks.len() + 1];
         for chunk in 0..(self.disks.len() * CHUNKS_PER_DISK / self.copies) as u64 {
             in_pg[pg_of(VtreeId(1), ChunkIndex(chunk), self.pgs.len() as u32).get() as usize] += 1;
         }
@@ -99,7 +100,8 @@ impl Cluster {
         let mut disks: Vec<_> = peers.iter().map(|(disk, peers)| (peers.len(), *disk)).collect();
         disks.sort_unstable();
         let disks = disks.into_iter().take(worst);
-        let (fullest, fewest) = (self.fullest(), disks.map(|(_, disk)| self.rebuilders(disk)).min().unwrap_or(0));
+        let fullest = self.fullest();
+        let fewest = disks.map(|(_, disk)| self.rebuilders(disk)).min().unwrap_or(0);
         println!(
             "{} disks, {} racks, {} copies, {} PGs: fullest {fullest} %, {fewest} or more rebuild one, plan: {:.0?}",
             self.disks.len(),

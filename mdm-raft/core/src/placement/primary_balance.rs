@@ -131,7 +131,8 @@ impl PrimaryShares {
     /// Whether a device is off its share by more than one, or has no primary role although it is owed one.
     fn is_uneven(&self) -> bool {
         self.owed.keys().any(|device| {
-            let (primaries, (low, high)) = (self.primary_count(*device), self.share(*device));
+            let primaries = self.primary_count(*device);
+            let (low, high) = self.share(*device);
             primaries > high + 1 || primaries + 1 < low || (primaries == 0 && low > 0)
         })
     }
@@ -141,7 +142,8 @@ impl PrimaryShares {
     fn next_path(&self, replica_sets: &[ReplicaSet]) -> Option<Vec<(usize, DeviceId)>> {
         let mut donors = Vec::new();
         for device in self.owed.keys().copied() {
-            let (primaries, (low, high)) = (self.primary_count(device), self.share(device));
+            let primaries = self.primary_count(device);
+            let (low, high) = self.share(device);
             if primaries > high {
                 return self.path(replica_sets, &[device], |to| self.primary_count(to) < self.share(to).1);
             }

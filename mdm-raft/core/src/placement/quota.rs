@@ -79,7 +79,8 @@ fn apportion(
     let mut queue = Vec::with_capacity(candidates.len());
     for candidate in candidates {
         let product = u128::from(amount) * u128::from(candidate.capacity.get());
-        let (whole, remainder) = ((product / total) as u32, product % total);
+        let whole = (product / total) as u32;
+        let remainder = product % total;
         into.insert(candidate.device, whole);
         *of_domain.entry(candidate.domain).or_default() += whole;
         left -= whole;

@@ -107,7 +107,8 @@ impl Planner {
         let index_of: BTreeMap<DeviceId, usize> =
             devices.iter().enumerate().map(|(index, c)| (c.device, index)).collect();
         let n = devices.len();
-        let (mut load, mut shared_pgs) = (vec![0; n], vec![0; n * n]);
+        let mut load = vec![0; n];
+        let mut shared_pgs = vec![0; n * n];
         for replicas in replica_sets {
             let here: Vec<usize> = replicas.iter().filter_map(|device| index_of.get(device).copied()).collect();
             for (position, one) in here.iter().enumerate() {

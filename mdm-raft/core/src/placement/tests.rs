@@ -35,7 +35,8 @@ fn equal_devices_get_equal_shares_of_replicas_and_primaries() {
             let all = share(&pgs, Clone::clone);
             let first = share(&pgs, |replicas| vec![replicas[0]]);
             for counts in [&all, &first] {
-                let (least, most) = (counts.values().min().unwrap(), counts.values().max().unwrap());
+                let least = counts.values().min().unwrap();
+                let most = counts.values().max().unwrap();
                 assert_eq!(counts.len(), n as usize, "{n} devices, {copies} copies: all are used");
                 assert!(most - least <= 1, "{n} devices, {copies} copies: {counts:?}");
             }
@@ -200,9 +201,11 @@ fn shares_follow_capacity_from_3_to_512_servers() {
             let placed = place(PoolId(1), pgs, copies, &devices).expect("enough domains");
             assert_good(&placed, copies, &devices, &format!("seed {seed}, {count} servers, {copies} copies"));
             assert_eq!(rebalance(&placed, copies, &devices), Some(Vec::new()), "seed {seed}: nothing is left to move");
-            let (held, primaries) = (share(&placed, Clone::clone), share(&placed, |replicas| vec![replicas[0]]));
+            let held = share(&placed, Clone::clone);
+            let primaries = share(&placed, |replicas| vec![replicas[0]]);
             for (device, held) in held {
-                let (primaries, fair) = (primaries.get(&device).copied().unwrap_or(0), f64::from(held) / copies as f64);
+                let primaries = primaries.get(&device).copied().unwrap_or(0);
+                let fair = f64::from(held) / copies as f64;
                 assert!(
                     (f64::from(primaries) - fair).abs() < 1.0,
                     "seed {seed}: {device} is primary for {primaries} of {held}"

@@ -278,8 +278,8 @@ impl<'a> TreeLoad<'a> {
             group.pop();
         }
         if group.is_empty() && self.is_crowded {
-            let (clones, mut room) =
-                (state.snapshots().volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>(), MAX_TREE_VOLUMES / 2);
+            let clones = state.snapshots().volumes_of_tree(tree.id).skip(1).collect::<Vec<_>>();
+            let mut room = MAX_TREE_VOLUMES / 2;
             let fits = |volume: &&Volume| {
                 room.checked_sub(weight(&state.volumes().family_of(volume))).map(|left| room = left).is_some()
             };
@@ -314,7 +314,8 @@ fn cancel_for_space(state: &State, reports: &DeviceReports) -> Option<Body> {
         |pool| state.capacity().pool_space(pool, reports).fullness.is_some_and(|it| it.stage != Fullness::Filling);
     let (_, moving) =
         state.volumes().all_moves().find(|(_, it)| it.background && state.pool(it.to_pool).is_some_and(is_short))?;
-    let (to_tree_id, why) = (moving.to_tree.get(), "its pool is nearly full".to_owned());
+    let to_tree_id = moving.to_tree.get();
+    let why = "its pool is nearly full".to_owned();
     Some(Body::AbandonMove(proto::AbandonMove { to_tree_id, why, ..Default::default() }))
 }
 

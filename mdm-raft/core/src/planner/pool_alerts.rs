@@ -27,7 +27,8 @@ pub fn transitions(state: &State, now: LogTime, device_reports: &DeviceReports, 
 pub(crate) fn placement_changes(state: &State, now: LogTime) -> Vec<proto::PoolPlaces> {
     let differs = |pool: &Pool| {
         let found = state.rebuild().placement_problem(pool, now);
-        let (problem, copies) = (found.map(|(problem, _)| problem), found.map_or(0, |(_, copies)| copies));
+        let problem = found.map(|(problem, _)| problem);
+        let copies = found.map_or(0, |(_, copies)| copies);
         let row = |problem: Option<PlacementProblem>| problem.map_or(0, |problem| problem as u32);
         (problem != pool.placement_problem).then(|| proto::PoolPlaces {
             pool_id: pool.id.get(),

@@ -103,7 +103,8 @@ impl BalancerState {
         let slow = state.health().avoided_slow_devices();
         if eligible != self.eligible || slow != self.slow {
             self.primaries_balanced.clear();
-            (self.eligible, self.slow) = (eligible, slow);
+            self.eligible = eligible;
+            self.slow = slow;
         }
         if self.reachability.refresh(state, now) {
             self.primaries_balanced.clear();

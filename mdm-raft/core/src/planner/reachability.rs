@@ -97,7 +97,8 @@ impl Reachability {
         for pair in &present {
             let history = self.outages.entry(*pair).or_insert(OutageHistory { count: 0, last: now, is_ongoing: false });
             history.count += u32::from(!history.is_ongoing);
-            (history.last, history.is_ongoing) = (now, true);
+            history.last = now;
+            history.is_ongoing = true;
         }
         let first = state.settings().get(Setting::LeadReturn);
         let mut recently = BTreeSet::new();
@@ -123,8 +124,8 @@ impl Reachability {
         if now.is_empty() && recently.is_empty() && penalties.is_empty() {
             return UnreachableCounts::new();
         }
-        let (now, recently) =
-            (state.health().unreachable_counts(pool, now), state.health().unreachable_counts(pool, recently));
+        let now = state.health().unreachable_counts(pool, now);
+        let recently = state.health().unreachable_counts(pool, recently);
         let of = |count: &BTreeMap<SdsId, usize>, sds| count.get(&sds).copied().unwrap_or(0);
         let devices = state.all_devices().filter(|device| device.pool == Some(pool));
         let counts = devices.map(|device| {

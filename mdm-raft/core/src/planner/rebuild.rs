@@ -90,7 +90,8 @@ impl RebuildInputs {
         targets.out_of_space.extend(refused.iter().map(|(_, device)| *device));
         // Report a full device only once: skip those already recorded as full.
         let known = |from: DeviceId| state.device(from).is_some_and(|row| row.out_of_space_until(now).is_some());
-        let (mut displaced, mut without_target) = (Vec::new(), Vec::new());
+        let mut displaced = Vec::new();
+        let mut without_target = Vec::new();
         for (pg_index, pg) in state.pgs_of(pool).enumerate() {
             let unfilled = state.erasure().unfilled_devices(pg).map(|device| device.id);
             for from in unfilled.filter(|from| refused.contains(&(pg.id, *from))) {

@@ -33,11 +33,13 @@ pub struct OpenSession<H> {
 pub fn surplus<H: Ord>(mut sessions: Vec<OpenSession<H>>, capacity: usize, now: LogTime) -> Vec<ClientId> {
     sessions.sort_unstable_by_key(|session| Reverse((session.last_seen, session.client)));
     let mut by_holder: BTreeMap<H, (usize, u64)> = BTreeMap::new();
-    let (mut kept, mut closed) = (0, Vec::new());
+    let mut kept = 0;
+    let mut closed = Vec::new();
     for session in sessions {
         let is_over_share = session.holder.is_some_and(|holder| {
             let (count, weight) = by_holder.entry(holder).or_default();
-            (*count, *weight) = (*count + 1, *weight + u64::from(session.stored_weight));
+            *count += 1;
+            *weight += u64::from(session.stored_weight);
             let is_idle = now.get().saturating_sub(session.last_seen.get()) >= IN_USE_MS;
             (is_idle && *count > capacity / 16) || (*count > 1 && *weight > MAX_WEIGHT_PER_HOLDER)
         });

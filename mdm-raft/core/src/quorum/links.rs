@@ -68,7 +68,8 @@ impl ProbeResult {
 impl Links {
     /// Records one probe of each other member, at `now` on any monotonic clock.
     pub fn record(&mut self, now: Duration, round: impl IntoIterator<Item = (MdmId, ProbeResult)>) {
-        let (before, round) = (std::mem::take(&mut self.0), Vec::from_iter(round));
+        let before = std::mem::take(&mut self.0);
+        let round = Vec::from_iter(round);
         let reports = round.iter().filter_map(|(_, result)| result.report());
         let reached_by_others: BTreeSet<_> = reports.flat_map(|report| report.reached.iter().copied()).collect();
         for (id, last) in round {

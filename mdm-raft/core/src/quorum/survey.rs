@@ -57,16 +57,19 @@ impl Quorum {
             };
             let leader =
                 views().filter(|view| view.silence < MAX_SILENCE).filter_map(|view| view.leader).find(may_lead);
-            (self.leader, self.is_cut_off) = (leader, leader.is_some() && self.silence >= MAX_SILENCE);
+            self.leader = leader;
+            self.is_cut_off = leader.is_some() && self.silence >= MAX_SILENCE;
         }
         if self.leader.is_none() {
             let others = views().filter(|view| view.has_had_quorum).map(|view| view.silence);
             if let Some(outage) = others.chain(self.has_had_quorum.then_some(self.silence)).min() {
-                (self.silence, self.has_had_quorum) = (outage, true);
+                self.silence = outage;
+                self.has_had_quorum = true;
             }
         }
         for member in self.members.iter_mut().filter(|member| member.id != self.viewer) {
-            let (answer, is_leader) = (answer(member.id), self.leader == Some(member.id));
+            let answer = answer(member.id);
+            let is_leader = self.leader == Some(member.id);
             // The viewer's state is current only while it follows a leader.
             let logged = is_logged_down(member).filter(|_| self.leader.is_some() && !self.is_cut_off);
             member.state = match (answer, logged) {

@@ -144,7 +144,8 @@ impl feature::Hosts {
             found.push((&it.addresses.control, it, daemon(Kind::Sdc, sdc.id.get().into(), &sdc.name, is_active, it)));
         }
         for node in self.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
-            let (it, is_active) = (&node.registration, self.is_active(node.component));
+            let it = &node.registration;
+            let is_active = self.is_active(node.component);
             let console = daemon(Kind::Mgmt, node.component.id.into(), &node.name, is_active, it);
             found.push((&it.addresses.api, it, console));
         }

@@ -54,7 +54,8 @@ impl Pg {
     /// After a configuration change, updates which replicas can become primary until the PG is activated. `before`
     /// lists the replicas that had all acknowledged writes.
     pub(super) fn update_fallbacks(&mut self, before: Vec<Member>) {
-        let (in_sync, replicas) = (&self.config.in_sync, &self.replicas);
+        let in_sync = &self.config.in_sync;
+        let replicas = &self.replicas;
         self.fallbacks = before;
         self.fallbacks.retain(|fallback| replicas.contains(&fallback.device));
         for fallback in &mut self.fallbacks {

@@ -57,7 +57,8 @@ impl PoolTotals {
 
     fn update_draining(&mut self, before: Option<&Device>, now: Option<&Device>) {
         let drains = |row: Option<&Device>| row.and_then(|row| row.draining.and(row.pool).map(|pool| (pool, row.id)));
-        let (before, now) = (drains(before), drains(now));
+        let before = drains(before);
+        let now = drains(now);
         if let Some((pool, device)) = before.filter(|_| before != now)
             && let Some(devices) = self.draining.get_mut(&pool)
         {
@@ -73,7 +74,8 @@ impl PoolTotals {
 
     fn update_moving(&mut self, before: Option<&Pg>, now: Option<&Pg>) {
         let moves = |row: Option<&Pg>| row.and_then(|pg| Some((pg.id.pool, pg.leaving?)));
-        let (before, now) = (moves(before), moves(now));
+        let before = moves(before);
+        let now = moves(now);
         if before == now {
             return;
         }

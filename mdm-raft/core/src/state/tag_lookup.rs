@@ -74,7 +74,8 @@ impl State {
 
     /// Returns the users' snapshots whose names contain `@SCHEDULE.`.
     pub(crate) fn snapshots_named_after(&self, schedule: &str) -> impl Iterator<Item = &Volume> + use<'_> {
-        let (part, tag) = (format!("@{schedule}."), Tag::NamedAfter(Checksum::of(schedule)));
+        let part = format!("@{schedule}.");
+        let tag = Tag::NamedAfter(Checksum::of(schedule));
         self.volumes.tagged(tag).filter(move |snapshot| snapshot.name.contains(&part))
     }
 

@@ -86,7 +86,8 @@ impl Elections {
         if self.rollback_check.has_ended() {
             return false;
         }
-        let (now, seen) = (Instant::now(), pick(&self.raft.metrics(), Clone::clone));
+        let now = Instant::now();
+        let seen = pick(&self.raft.metrics(), Clone::clone);
         let applied = seen.last_applied.as_ref().map(|last| last.index);
         if self.rollback_check.is_log_complete(applied)
             || matches!(QuorumState::from_raft(&self.raft), QuorumState::Acknowledged { .. })

@@ -77,10 +77,13 @@ impl Timer {
 impl Group {
     /// Returns the group as this MDM sees it. Unless it leads, the state of the others is unknown.
     pub fn quorum(&self) -> Quorum {
-        let (spares, links) = (self.read_stale(|state| state.admin().spare_mdms()).1, self.0.link_probes.links());
+        let spares = self.read_stale(|state| state.admin().spare_mdms()).1;
+        let links = self.0.link_probes.links();
         let mut timers = self.0.member_timers.lock().unwrap_or_else(PoisonError::into_inner);
-        let (term, status, contacts, now) =
-            (self.leader_term(), self.status(), self.since_peer_contact(), Instant::now());
+        let term = self.leader_term();
+        let status = self.status();
+        let contacts = self.since_peer_contact();
+        let now = Instant::now();
         let is_same_term = std::mem::replace(&mut timers.term, term) == term;
         timers.members.retain(|id, _| is_same_term && status.members.contains_key(id));
         let mut members = Vec::new();
@@ -114,7 +117,8 @@ impl Group {
             Stability::of(state, &members, log_time, wall_ms())
         });
         members.iter_mut().zip(stabilities).for_each(|(member, stability)| member.stability = stability);
-        let (standing, silence) = (self.member_status(), self.since_quorum_contact());
+        let standing = self.member_status();
+        let silence = self.since_quorum_contact();
         let has_had_quorum = self.0.quorum_contact.has_happened();
         // openraft keeps naming the last leader, however long ago that was.
         let is_current = |leader: &MdmId| {
@@ -176,11 +180,14 @@ impl Group {
     /// up with the log. Returns those that have. A member that failed a moment ago is still up in
     /// [`quorum`](Self::quorum), which is too weak for a guard.
     pub async fn confirm_members(&self, ids: &BTreeSet<MdmId>, needed: usize) -> BTreeSet<MdmId> {
-        let (started, before) = (Instant::now(), self.status());
+        let started = Instant::now();
+        let before = self.status();
         // This fails only if Raft has stopped, in which case no other member is confirmed.
         drop(self.0.raft.trigger().heartbeat().await);
         loop {
-            let (waited, status, contacts) = (started.elapsed(), self.status(), self.since_peer_contact());
+            let waited = started.elapsed();
+            let status = self.status();
+            let contacts = self.since_peer_contact();
             let has_answered =
                 |id: &MdmId| *id == status.id || contacts.get(id).copied().flatten().is_some_and(|ago| ago <= waited);
             let has_log = |id: &MdmId| {

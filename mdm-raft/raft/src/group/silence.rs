@@ -47,7 +47,8 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let mut role = raft.server_metrics();
-    let (mut last_progress, mut progressed_at) = (None, Instant::now());
+    let mut last_progress = None;
+    let mut progressed_at = Instant::now();
     let mut checked_at = Instant::now();
     let mut idle_at = Instant::now();
     loop {
@@ -59,7 +60,8 @@ pub(super) async fn run(
         // A leader cannot expect answers for the time in which its process was paused.
         let was_paused = std::mem::replace(&mut checked_at, Instant::now()).elapsed() > silence.after / 2;
         if progress != last_progress || was_paused {
-            (last_progress, progressed_at) = (progress, Instant::now());
+            last_progress = progress;
+            progressed_at = Instant::now();
         }
         let unanswered = acked.map_or(Duration::MAX, |sent| sent.elapsed()).min(progressed_at.elapsed());
         let waiting = first_unapplied(&raft).filter(|_| is_leader);

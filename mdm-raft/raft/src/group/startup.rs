@@ -121,7 +121,9 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let listen_address = listener.first().local_addr().map_err(|source| OpenError::Listen { address, source })?;
 
     let (log, state) = joined(runtime.handle().spawn_blocking({
-        let (dir, fatal, fault_injector) = (dir.to_path_buf(), config.fatal.clone(), config.fault_injector.clone());
+        let dir = dir.to_path_buf();
+        let fatal = config.fatal.clone();
+        let fault_injector = config.fault_injector.clone();
         move || -> Result<_, StoreError> {
             // Opening the store writes to disk, so release the reserve file first if the file system is full. A real
             // fault shows up in the open below.
@@ -139,7 +141,10 @@ pub(super) async fn open(dir: &Path, config: GroupConfig) -> Result<Group, OpenE
     let weak_log = log.downgrade();
     let log_at_start = log.clone().get_log_state().await.map_err(|error| OpenError::Raft(error.to_string()))?;
     let log_at_start = log_at_start.last_log_id.map_or(0, |last| last.index);
-    let (shared, snapshots, syncs, timings) = (state.shared(), state.snapshots(), log.counter(), log.timings());
+    let shared = state.shared();
+    let snapshots = state.snapshots();
+    let syncs = log.counter();
+    let timings = log.timings();
 
     // Raft elections start disabled; the `elections` task enables them once this MDM may safely lead.
     let settings = Arc::new(openraft::Config { enable_elect: false, ..config.openraft()? });

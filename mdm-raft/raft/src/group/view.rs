@@ -63,12 +63,14 @@ pub(super) fn watch(
     fatal: FatalHook,
 ) -> (Watched<LeaderView>, Watched<Members>) {
     let mut metrics = raft.server_metrics();
-    let (mut acks, all) = (raft.data_metrics(), raft.metrics());
+    let mut acks = raft.data_metrics();
+    let all = raft.metrics();
     let raft = raft.clone();
     let (sender, receiver) = watch::channel(LeaderView::default());
     let (members, members_receiver) = watch::channel(pick(&metrics, |seen| members_of(&seen.membership_config)));
     runtime.spawn(async move {
-        let (mut last_led_term, mut leaderships) = (None, 0);
+        let mut last_led_term = None;
+        let mut leaderships = 0;
         loop {
             let seen = pick(&metrics, Clone::clone);
             let known = members_of(&seen.membership_config);

@@ -61,7 +61,8 @@ impl Reclaimer {
         if rounds.running {
             return;
         }
-        let (appended, shared) = (Arc::clone(&self.appended), Arc::clone(&self.rounds));
+        let appended = Arc::clone(&self.appended);
+        let shared = Arc::clone(&self.rounds);
         let thread = std::thread::Builder::new().name("raft-log-reclaim".into()).spawn(move || {
             while let Some(end) = next(&shared) {
                 appended.store(0, Ordering::Relaxed);

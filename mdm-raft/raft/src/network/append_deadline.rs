@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn the_deadline_doubles_up_to_a_limit_until_entries_are_stored_in_time() {
-        let (growth, base) = (DeadlineGrowth::default(), Duration::from_secs(1));
+        let growth = DeadlineGrowth::default();
+        let base = Duration::from_secs(1);
         let seconds = [(); 6].map(|()| {
             growth.record_timeout();
             growth.apply(base).as_secs()

@@ -124,7 +124,8 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 {
     stream::unfold((Some(ends), input.fuse()), move |(ends, mut input)| {
-        let (in_flight, fault_injector) = (in_flight.clone(), fault_injector.clone());
+        let in_flight = in_flight.clone();
+        let fault_injector = fault_injector.clone();
         async move {
             let next = async {
                 in_flight.acquire_slot().await;
@@ -378,7 +379,8 @@ mod tests {
     async fn the_deadline_of_heartbeats_does_not_grow() {
         let mut factory =
             PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
-        let (peer, base) = (factory.new_heartbeat_client(MdmId(2), &MdmNode::default()).await, option().hard_ttl());
+        let peer = factory.new_heartbeat_client(MdmId(2), &MdmNode::default()).await;
+        let base = option().hard_ttl();
         drop(peer.timed_out(RPCTypes::AppendEntries, base));
         assert_eq!(peer.deadline_growth().apply(base), base);
     }

@@ -111,8 +111,9 @@ impl PeerFactory {
                 .max_decoding_message_size(MESSAGE_BYTES)
                 .max_encoding_message_size(MESSAGE_BYTES)
         });
-        let (fault_injector, removal, timings) =
-            (self.fault_injector.clone(), self.removal.clone(), self.timings.clone());
+        let fault_injector = self.fault_injector.clone();
+        let removal = self.removal.clone();
+        let timings = self.timings.clone();
         Peer {
             me: self.identity.node,
             target,

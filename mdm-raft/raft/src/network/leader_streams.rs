@@ -108,7 +108,8 @@ mod tests {
         let disconnected = || streams.watch().get().disconnected_leader();
         assert_eq!(disconnected(), None);
         let old = streams.open(leader(1));
-        let (replication, heartbeat) = (streams.open(leader(2)), streams.open(leader(2)));
+        let replication = streams.open(leader(2));
+        let heartbeat = streams.open(leader(2));
         let _late = streams.open(leader(1));
         drop((old, heartbeat));
         assert_eq!(disconnected(), None);

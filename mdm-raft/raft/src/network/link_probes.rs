@@ -63,9 +63,12 @@ impl LinkProbes {
         removal: RemovalNotice,
         stop: CancellationToken,
     ) {
-        let (started, metrics) = (Instant::now(), raft.server_metrics());
+        let started = Instant::now();
+        let metrics = raft.server_metrics();
         let work = async {
-            let (mut known, mut quick_rounds, mut due) = (None, 0_u32, started);
+            let mut known = None;
+            let mut quick_rounds = 0_u32;
+            let mut due = started;
             loop {
                 tokio::time::sleep(QUICK_INTERVAL).await;
                 let (me, members) = pick(&metrics, |seen| (seen.id, seen.membership_config.clone()));
@@ -75,7 +78,8 @@ impl LinkProbes {
                 if quick_rounds == 0 && Instant::now() < due {
                     continue;
                 }
-                (quick_rounds, due) = (quick_rounds.saturating_sub(1), Instant::now() + INTERVAL);
+                quick_rounds = quick_rounds.saturating_sub(1);
+                due = Instant::now() + INTERVAL;
                 let is_member = members.get_node(&me).is_some() && removal.removed_at().is_none();
                 let mut calls = Vec::new();
                 for (&id, node) in members.membership().nodes().filter(|(id, _)| is_member && **id != me) {

@@ -285,7 +285,8 @@ impl PeerService {
     }
 
     async fn receive(&self, parts: Request<Streaming<pb::SnapshotPart>>) -> Result<(Vote, SnapshotHandle), Status> {
-        let (validator, mut parts) = (self.validator.for_request(&parts), parts.into_inner());
+        let validator = self.validator.for_request(&parts);
+        let mut parts = parts.into_inner();
         let Some(pb::snapshot_part::Part::Head(head)) = next_part(&mut parts).await? else {
             return Err(Status::invalid_argument("a Raft snapshot must start with its header"));
         };
@@ -308,7 +309,8 @@ impl PeerService {
 #[tonic::async_trait]
 impl RaftPeer for PeerService {
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {
-        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        let validator = self.validator.for_request(&request);
+        let request = request.into_inner();
         validator.check_leader(request.ends.as_ref())?;
         let append = append_request(request)?;
         self.validator.record_append(&append);
@@ -359,7 +361,8 @@ impl RaftPeer for PeerService {
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        let validator = self.validator.for_request(&request);
+        let request = request.into_inner();
         validator.check(request.ends.as_ref())?;
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
@@ -369,7 +372,8 @@ impl RaftPeer for PeerService {
     }
 
     async fn pre_vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
-        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        let validator = self.validator.for_request(&request);
+        let request = request.into_inner();
         validator.check(request.ends.as_ref())?;
         if let Some(refused) = self.vote_refusal(&request).await? {
             return Ok(Response::new(refused));
@@ -387,7 +391,8 @@ impl RaftPeer for PeerService {
         &self,
         request: Request<pb::CheckLeaderRequest>,
     ) -> Result<Response<pb::CheckLeaderReply>, Status> {
-        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        let validator = self.validator.for_request(&request);
+        let request = request.into_inner();
         validator.check(request.ends.as_ref())?;
         let report = within(SERVE_DEADLINE, self.leader_check.report(vote(request.leader)?)).await?;
         let last_log = report.last_log.as_ref().map(record_codec::log_id_to_pb);
@@ -413,7 +418,8 @@ impl RaftPeer for PeerService {
         &self,
         request: Request<pb::TransferLeaderRequest>,
     ) -> Result<Response<pb::TransferLeaderReply>, Status> {
-        let (validator, request) = (self.validator.for_request(&request), request.into_inner());
+        let validator = self.validator.for_request(&request);
+        let request = request.into_inner();
         validator.check_leader(request.ends.as_ref())?;
         let last_log = request.last_log.map(record_codec::log_id_from_pb);
         let rpc =
@@ -498,7 +504,8 @@ mod tests {
         let id = |index| Some(pb::LogId { term: 1, index });
         let is_accepted = |previous, indexes: [u64; 2]| {
             let entry = |index| pb::Entry { log_id: id(index), payload: Some(pb::entry::Payload::Blank(pb::Blank {})) };
-            let (vote, entries) = (Some(pb::VoteValue::default()), indexes.map(entry).into());
+            let vote = Some(pb::VoteValue::default());
+            let entries = indexes.map(entry).into();
             append_request(pb::AppendRequest { vote, previous, entries, ..Default::default() }).is_ok()
         };
         assert!(is_accepted(None, [0, 1]) && is_accepted(id(4), [5, 6]));

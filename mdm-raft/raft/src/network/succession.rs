@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn an_election_names_the_old_leader_the_cause_and_the_gap() {
-        let (succession, start) = (Succession::default(), Instant::now());
+        let succession = Succession::default();
+        let start = Instant::now();
         let later = start + Duration::from_millis(900);
         assert_eq!(summary(succession.election(MdmId(2), 1, start)), (0, Cause::Start, 0));
         succession.record(MdmId(1), 4, start);
@@ -126,7 +127,9 @@ mod tests {
 
     #[test]
     fn an_outage_is_measured_whoever_leads_afterwards() {
-        let (survivor, restarted, start) = (Succession::default(), Succession::default(), Instant::now());
+        let survivor = Succession::default();
+        let restarted = Succession::default();
+        let start = Instant::now();
         let later = start + Duration::from_secs(70);
         survivor.record_own(MdmId(1), 4, start);
         restarted.merge(survivor.report(later).unwrap(), later);

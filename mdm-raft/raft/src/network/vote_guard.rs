@@ -167,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_reported_index_is_missing_until_the_log_has_it() {
-        let (start, last) = (Instant::now(), Some(6));
+        let start = Instant::now();
+        let last = Some(6);
         let check = RollbackCheck::new(start);
         assert!(check.must_refuse_vote(last, Some(9)), "no caller has reported yet");
         assert_eq!(check.missing_index(None), None);

@@ -30,7 +30,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotHandle;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
-        let (store, copy) = (self.store.clone(), self.checkpoint.clone());
+        let store = self.store.clone();
+        let copy = self.checkpoint.clone();
         let built = tokio::task::spawn_blocking(move || build(&store, &*copy)).await;
         let built = built.map_err(io::Error::other).and_then(|built| built.map_err(io::Error::from));
         // openraft stops after a failed snapshot anyway. Report the cause, such as a full disk, clearly.

@@ -253,7 +253,8 @@ fn check_manifest(manifest: &pb::SnapshotManifest, cluster: ClusterId) -> Result
 fn size_and_checksum(path: &Path) -> io::Result<(u64, u32)> {
     let mut file = File::open(path)?;
     let mut buffer = vec![0; READ_BYTES];
-    let (mut size, mut crc) = (0, 0);
+    let mut size = 0;
+    let mut crc = 0;
     loop {
         let read = file.read(&mut buffer)?;
         if read == 0 {

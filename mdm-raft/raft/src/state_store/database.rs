@@ -353,8 +353,10 @@ mod tests {
 
     #[test]
     fn buffered_rows_are_written_with_their_position_when_due_checkpointed_or_closed() {
-        let (dir, cluster) = (tempfile::tempdir().unwrap(), identity(1).cluster);
-        let (path, copy) = (dir.path().join("state"), dir.path().join("copy"));
+        let dir = tempfile::tempdir().unwrap();
+        let cluster = identity(1).cluster;
+        let path = dir.path().join("state");
+        let copy = dir.path().join("copy");
         let database = StateDatabase::create(&path, cluster).unwrap();
         let write = |revision, bytes: Option<usize>| {
             let row = RowChange { table: Table::Events, key: vec![1], value: bytes.map(|bytes| vec![0; bytes]) };

@@ -231,7 +231,8 @@ fn stage(handle: &SnapshotHandle, to: &Path) -> Result<(), StoreError> {
     durable_fs::make_dir(to).map_err(StoreError::io("create", to))?;
     let from = handle.path();
     for name in handle.file_names() {
-        let (source, target) = (from.join(&name), to.join(&name));
+        let source = from.join(&name);
+        let target = to.join(&name);
         if !(snapshot::is_table_file(&name) && fs::hard_link(&source, &target).is_ok()) {
             fs::copy(&source, &target).map_err(StoreError::io("copy to", target))?;
         }

@@ -98,7 +98,8 @@ impl WalSync for RecordingSync {
             return Ok(());
         }
         self.real.flush_to_os()?;
-        let (lengths, mark) = (wal_lengths(&self.dir), fs::read(self.dir.join("synced-up-to"))?);
+        let lengths = wal_lengths(&self.dir);
+        let mark = fs::read(self.dir.join("synced-up-to"))?;
         self.real.sync()?;
         let mut synced = self.synced.lock().unwrap();
         synced.lengths.extend(lengths);
@@ -144,7 +145,8 @@ fn simulate_power_loss(from: &Path, to: &Path, synced: &DurableData, rng: &mut i
 /// Appends and votes at random, simulates a power loss, and returns an error if acknowledged data is missing.
 async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
     let mut rng = test_seeds::rng(seed);
-    let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let after = tempfile::tempdir().unwrap();
     LogStore::create(dir.path(), identity(1)).unwrap();
     // What was synced while the Raft log store was created also survives the simulated power loss.
     let database = dir.path().join("raft.db");
@@ -153,7 +155,9 @@ async fn run_power_loss(seed: u64, skips_sync: bool) -> Result<(), String> {
         Box::new(RecordingSync { real, skips_sync, dir: database.clone(), synced: synced.clone() }) as Box<dyn WalSync>
     };
     let mut store = LogStore::open_with(dir.path(), identity(1), no_failure(), wrap).unwrap();
-    let (mut next, mut acknowledged, mut voted) = (0, None, 0);
+    let mut next = 0;
+    let mut acknowledged = None;
+    let mut voted = 0;
     let mut waiting: Vec<(u64, Synced)> = Vec::new();
     for _ in 0..rng.random_range(1..60) {
         if rng.random_bool(0.1) {
@@ -221,7 +225,8 @@ async fn loss_of_synced_data_is_detected_and_the_files_are_untouched() {
             append(&mut store, [entry(1, index)]).await.unwrap().await.unwrap().unwrap();
         }
         // Copy the open database, as after a kill: a clean close may flush the memtable and empty the write-ahead log.
-        let (database, after) = (dir.path().join("raft.db"), tempfile::tempdir().unwrap());
+        let database = dir.path().join("raft.db");
+        let after = tempfile::tempdir().unwrap();
         let all = current_durable_data(&database);
         simulate_power_loss(&database, &after.path().join("raft.db"), &all, &mut rng);
         drop(store);

@@ -23,7 +23,8 @@ async fn settle(cluster: &Cluster, name: &str) {
 async fn reject_leader(cluster: &Cluster, follower: usize) {
     cluster.0[follower].fault_injector.reject(MdmId(1));
     // The injected fault ends the replication stream at its next append.
-    let (leader, name) = (cluster.0[0].group().clone(), format!("rejected-by-{follower}"));
+    let leader = cluster.0[0].group().clone();
+    let name = format!("rejected-by-{follower}");
     tokio::spawn(async move { leader.propose(domain(&name)).await });
     let has_evidence = || cluster.0[follower].group().leader().get().leader.is_none_or(|leader| leader.id != MdmId(1));
     until("evidence of the leader's death", || has_evidence().then_some(())).await;

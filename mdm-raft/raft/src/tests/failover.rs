@@ -146,8 +146,10 @@ async fn concurrent_proposals_share_syncs() {
         async move { group.propose(domain(&format!("d{}", number % 50))).await.unwrap() }
     });
     futures::future::join_all(proposals).await;
-    let (count, took) = (group.sync_count(), began.elapsed());
-    let (writes, syncs) = (count.writes - before.writes, count.syncs - before.syncs);
+    let count = group.sync_count();
+    let took = began.elapsed();
+    let writes = count.writes - before.writes;
+    let syncs = count.syncs - before.syncs;
     println!("500 commands: {writes} writes in {syncs} syncs, {} ms", took.as_millis());
     assert!(syncs < 250, "{syncs} syncs for 500 commands");
     cluster.stop().await;

@@ -93,7 +93,8 @@ impl Member {
         let port = TcpSocket::new_v4().unwrap();
         port.set_reuseaddr(true).unwrap();
         port.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let (address, fault_injector) = (port.local_addr().unwrap(), FaultInjector::default());
+        let address = port.local_addr().unwrap();
+        let fault_injector = FaultInjector::default();
         let mut member = Self {
             dir,
             identity,

@@ -46,7 +46,8 @@ async fn a_change_that_its_leader_left_half_done_is_finished_by_the_next() {
         let leader = cluster.leader().await;
         let leaving = cluster.0[(leader + 1) % 3].identity.node;
         let goal: BTreeSet<_> = (1..=4).map(MdmId).filter(|id| *id != leaving).collect();
-        let (group, fault_injector) = (cluster.0[leader].group().clone(), cluster.0[leader].fault_injector.clone());
+        let group = cluster.0[leader].group().clone();
+        let fault_injector = cluster.0[leader].fault_injector.clone();
         if group.add_learner(MdmId(4), cluster.0[3].node(), Some(Duration::from_secs(20))).await.is_ok() {
             fault_injector.partition_in_joint_consensus();
             let voters = goal.clone();
@@ -88,7 +89,8 @@ async fn a_recreated_store_under_an_old_id_gets_no_vote() {
     cluster.propose(domain("before")).await;
     cluster.wait_for_domain("before").await;
     let leader = cluster.leader().await;
-    let (lost, dead) = ((leader + 1) % 3, (leader + 2) % 3);
+    let lost = (leader + 1) % 3;
+    let dead = (leader + 2) % 3;
     cluster.0[lost].kill().await;
     cluster.0[dead].kill().await;
 
@@ -166,7 +168,8 @@ async fn a_port_in_use_is_reported() {
 async fn a_removed_member_cannot_take_over_a_group_with_a_leader() {
     let mut cluster = Cluster::with_stable_leader(10_000).await;
     let leader = cluster.leader().await;
-    let (removed_index, follower) = ((leader + 1) % 3, (leader + 2) % 3);
+    let removed_index = (leader + 1) % 3;
+    let follower = (leader + 2) % 3;
     cluster.0[removed_index].kill().await;
     let removed = cluster.0[removed_index].identity;
     let left: BTreeSet<_> = (1..=3).map(MdmId).filter(|id| *id != removed.node).collect();

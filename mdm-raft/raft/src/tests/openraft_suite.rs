@@ -36,7 +36,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateStore, TempDir> for Builder {
 #[tokio::test]
 async fn openrafts_suite_passes() {
     // The suite sleeps for a second after each purge, so the two runs overlap. Each case has its own directory.
-    let (cached, uncached) = (Box::pin(Suite::test_all(Builder)), Box::pin(Suite::test_all(UncachedBuilder)));
+    let cached = Box::pin(Suite::test_all(Builder));
+    let uncached = Box::pin(Suite::test_all(UncachedBuilder));
     tokio::try_join!(cached, uncached).unwrap();
 }
 

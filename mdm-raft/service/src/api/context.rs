@@ -134,9 +134,11 @@ impl Api {
         log_reporter: Reporter,
         shutdown: Shutdown,
     ) -> Self {
-        let (reports, membership_lock) = (Reports::default(), tokio::sync::Mutex::default());
+        let reports = Reports::default();
+        let membership_lock = tokio::sync::Mutex::default();
         let reads = Semaphore::new(limits.reads);
-        let (freezes, rollback_detector) = (Freezes::default(), RollbackDetector::default());
+        let freezes = Freezes::default();
+        let rollback_detector = RollbackDetector::default();
         Self(Arc::new(Inner {
             cluster,
             group,
@@ -330,7 +332,8 @@ impl Api {
     pub(crate) async fn propose(&self, request: Option<RequestId>, body: Body) -> Result<(Revision, Answer), Status> {
         self.check_session_owner(request)?;
         super::cluster::content_checks::precede(self, &body).await?;
-        let (used, mut backoff) = (self.read_local(|state| state.position().command_version_used), QUORUM_ACK_BACKOFF);
+        let used = self.read_local(|state| state.position().command_version_used);
+        let mut backoff = QUORUM_ACK_BACKOFF;
         let body = if used < ATTRIBUTES_VERSION { self.in_supported_format(body).await? } else { body };
         if body.since() > used.max(FIRST_VERSION) {
             // An MDM that is elected while the request waits must not skip the check.
@@ -433,7 +436,8 @@ impl Api {
         if stale {
             return Ok(self.0.group.read_stale(f));
         }
-        let (deadline, mut backoff) = (Instant::now() + ELECTION_WAIT, QUORUM_ACK_BACKOFF);
+        let deadline = Instant::now() + ELECTION_WAIT;
+        let mut backoff = QUORUM_ACK_BACKOFF;
         loop {
             middleware::check_deadline()?;
             match self.0.group.read_barrier().await {

@@ -46,7 +46,8 @@ impl Api {
     /// Keeps the reports of a heartbeat, and returns the devices that the server must convert.
     pub(super) fn record_metadata(&self, sds: SdsId, reported: MetadataReports) -> Vec<u32> {
         self.read_local(|state| {
-            let (mut reports, mut orders) = (self.liveness().metadata(), Vec::new());
+            let mut reports = self.liveness().metadata();
+            let mut orders = Vec::new();
             for (id, metadata) in reported {
                 if state.device(id).is_some_and(|device| device.sds == sds) {
                     orders.extend((is_in_data_dir(metadata.as_ref()) && is_ordered(state, id)).then_some(id.get()));

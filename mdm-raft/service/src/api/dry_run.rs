@@ -157,10 +157,12 @@ impl Api {
         let one_copy = scratch.lock_owned().await;
         self.read(false, |_| ()).await?;
         let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
-        let (api, project) = (self.clone(), Caller::project());
+        let api = self.clone();
+        let project = Caller::project();
         // A command that changes many rows takes too long for an async worker thread.
         let applied = tokio::task::spawn_blocking(move || {
-            let (_one_copy, mut state) = (one_copy, api.read_local(State::clone));
+            let _one_copy = one_copy;
+            let mut state = api.read_local(State::clone);
             bodies.into_iter().fold(None, |_, body| {
                 let revision = Revision(state.revision().get() + 1);
                 state

@@ -45,7 +45,8 @@ lists! {
 fn pages<Row: Message>(rows: Vec<Row>) -> impl Iterator<Item = Vec<Row>> {
     let mut rows = rows.into_iter();
     std::iter::from_fn(move || {
-        let (mut page, mut bytes) = (Vec::new(), 0);
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while bytes < PAGE_BYTES
             && let Some(row) = rows.next()
         {

@@ -55,7 +55,8 @@ impl Relay {
     /// Returns the leader, if the caller cannot reach it and this MDM can.
     fn leader_for(&self, request: &http::Request<Body>) -> Option<LeaderInfo> {
         let mut unreachable = request.headers().get(UNREACHABLE)?.to_str().ok()?.split(',');
-        let (group, view) = (self.api.group(), self.api.group().leader().get());
+        let group = self.api.group();
+        let view = self.api.group().leader().get();
         // While TLS is being introduced, a secret that arrived encrypted would go on in plain text.
         let may_expose = group.tls().mode().is_some_and(|mode| mode < TlsMode::Use);
         let can_relay = !view.is_leader && !may_expose && group.since_quorum_contact() < MAX_SILENCE;

@@ -88,7 +88,8 @@ impl Api {
 
     async fn open_session(&self, name: String) -> Result<u64, Status> {
         let user_id = Caller::current().user().map_or(0, |user| user.0);
-        let (holder, shares) = (Caller::current_holder(), &self.shares().sessions);
+        let holder = Caller::current_holder();
+        let shares = &self.shares().sessions;
         let permit = shares.take(holder.as_ref())?;
         let full = || grpc_error_status::overloaded("the MDM is closing old sessions; retry later", FULL_RETRY_MS);
         // The shares do not count the sessions from before this leader's term.

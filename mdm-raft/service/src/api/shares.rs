@@ -131,7 +131,8 @@ impl Shares {
     pub(super) fn take(&self, holder: Option<&Holder>) -> Result<Permit, Status> {
         let Some(holder) = holder else { return Ok(Permit::default()) };
         let mut usage = lock(&self.usage);
-        let (held, unreserved) = (usage.held.get(holder).copied().unwrap_or(0), usage.unreserved);
+        let held = usage.held.get(holder).copied().unwrap_or(0);
+        let unreserved = usage.unreserved;
         let Some(why) = self.refusal(holder, held, unreserved) else { return Ok(self.grant(&mut usage, holder)) };
         let largest = || usage.held.iter().filter(|(other, _)| !other.is_reserved()).max_by_key(|(_, held)| **held);
         let cause = if held >= self.share() { Some((holder, &held)) } else { largest() };
@@ -242,7 +243,8 @@ mod tests {
 
     #[test]
     fn a_holder_gets_a_quarter_and_the_last_quarter_is_reserved() {
-        let (shares, began) = (Shares::new("things", 16), Instant::now());
+        let shares = Shares::new("things", 16);
+        let began = Instant::now();
         let users = ["a", "b", "c", "d"].map(|name| holder(name, HolderClass::Ordinary));
         let permits = users.each_ref().map(|user| take_all(&shares, user));
         assert_eq!(permits.each_ref().map(Vec::len), [4, 4, 4, 0]);
@@ -258,7 +260,8 @@ mod tests {
 
     #[test]
     fn an_unauthenticated_caller_is_limited_but_causes_no_finding() {
-        let (shares, began) = (Shares::new("things", 16), Instant::now());
+        let shares = Shares::new("things", 16);
+        let began = Instant::now();
         assert_eq!(take_all(&shares, &Holder::address("192.0.2.1")).len(), 4);
         assert_eq!(named(&shares, began), [""; 0]);
     }

@@ -97,8 +97,9 @@ impl Topology for Api {
             })
             .await?;
         let inputs = inputs?;
-        let (pgs, out_of_service, bytes_per_replica) =
-            (inputs.pgs.clone(), inputs.out_of_service.clone(), inputs.bytes_per_replica);
+        let pgs = inputs.pgs.clone();
+        let out_of_service = inputs.out_of_service.clone();
+        let bytes_per_replica = inputs.bytes_per_replica;
         let copies = (inputs.replica_sets.len() * inputs.copies) as u32;
         // Planning thousands of PGs over hundreds of devices is slow, so keep it off the async workers.
         let plan = tokio::task::spawn_blocking(move || inputs.plan()).await;

@@ -29,7 +29,8 @@ use crate::liveness::Resync;
 impl Work for Api {
     async fn list_rebuilds(&self, request: Request<ListRebuildsRequest>) -> Reply<ListRebuildsReply> {
         let ListRebuildsRequest { stale, pool, unfinished } = request.into_inner();
-        let (now, resyncs) = (self.log_time(), self.liveness().resync());
+        let now = self.log_time();
+        let resyncs = self.liveness().resync();
         let (_, rows) = self
             .read(stale, |state| {
                 let pool_filter = match pool.as_str() {
@@ -171,7 +172,8 @@ mod tests {
             done_before: 5,
             why: "sds sds3: silent".into(),
         };
-        let (state, now) = (State::default(), LogTime(7_000));
+        let state = State::default();
+        let now = LogTime(7_000);
         let row = |progress| rebuild_row(&state, &job, now, progress);
         assert_eq!(row(None).eta_ms, Some(6_000), "ten PGs took two seconds, and thirty are left");
         assert_eq!((row(None).bytes_left, row(None).duration_ms), (None, 6_000));

@@ -61,7 +61,8 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         ..HealthReport::default()
     };
     let timeouts = CallTimeouts::within(Duration::from_secs(5));
-    let (links, mut paths) = (Prober::new(networks), networks.changes());
+    let links = Prober::new(networks);
+    let mut paths = networks.changes();
     let work = async {
         wait_for_membership(&group, &client).await;
         // Registering this MDM twice is harmless, so the retries need no exactly-once session.
@@ -94,7 +95,8 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
             // Report a disk space shortage or a bad link every second, so that the leader, also a new one, learns
             // promptly of its start and end.
             let has_bad_link = || links.reports().iter().any(Report::is_bad);
-            let (had_bad_link, term) = (has_bad_link(), group.leader().get().term);
+            let had_bad_link = has_bad_link();
+            let term = group.leader().get().term;
             for _ in 0..REPORT_EVERY.as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let has_news = had_bad_link || has_bad_link() || group.leader().get().term != term;

@@ -27,7 +27,8 @@ pub async fn adopt_catalog(
     sds: &str,
     catalog: &pb::ClusterMap,
 ) -> Result<(), BootstrapError> {
-    let (bytes, process) = (catalog.encode_to_vec(), Uuid::new_v4());
+    let bytes = catalog.encode_to_vec();
+    let process = Uuid::new_v4();
     let count = bytes.len().div_ceil(PART_BYTES);
     let part = |(index, bytes): (u32, &[u8])| {
         Body::ReportCatalog(proto::ReportCatalog {

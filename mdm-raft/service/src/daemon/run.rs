@@ -184,8 +184,8 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let serving = listening.child_token();
     let feed = MapFeed::start(group.clone(), serving.clone());
     let liveness = Liveness::default();
-    let (name, own) =
-        (format!("mdm{}", config.id), config.addresses.api.parse().ok().filter(|own| !config.apis.contains(own)));
+    let name = format!("mdm{}", config.id);
+    let own = config.addresses.api.parse().ok().filter(|own| !config.apis.contains(own));
     let members = MdmClient::new(&name, config.apis.iter().cloned().chain(own).collect(), group.tls());
     let reporter = Reporter::new(ComponentKind::Mdm, name, members);
     let api = Api::new(
@@ -208,7 +208,8 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let published = metrics::publish(api.clone());
     let connections = ConnectionLimits::new(config.limits.connections);
     let member = group.clone();
-    let (audit, relaying) = (api.clone(), api.clone());
+    let audit = api.clone();
+    let relaying = api.clone();
     let incoming = incoming_with_limits(listener, connections, group.tls())
         .reporting_handshake_failures(move |peer, why| audit.audit_denied_connection(peer, why))
         .with_pages(Pages::new(move || health(&member)));
@@ -255,7 +256,9 @@ fn health(group: &RaftGroup) -> Health {
     if let Some(generation) = group.superseded_by().get() {
         return Health::default().check("membership", false, superseded_message(group.identity().node, generation));
     }
-    let (member_status, silence, failed) = (group.member_status(), group.since_quorum_contact(), group.status().failed);
+    let member_status = group.member_status();
+    let silence = group.since_quorum_contact();
+    let failed = group.status().failed;
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),
         None => format!("last contact with a quorum {} ago", format_duration(silence)),

@@ -69,7 +69,8 @@ pub(super) fn majority_clock(estimates: &[Option<i64>], tolerance_ms: u64) -> Op
         let upper = *sorted.get(sorted.len() / 2)?;
         Some(0.clamp(sorted[(sorted.len() - 1) / 2], upper))
     };
-    let (low, high) = (median(i64::MIN)?, median(i64::MAX)?);
+    let low = median(i64::MIN)?;
+    let high = median(i64::MAX)?;
     (low.abs_diff(high) <= tolerance_ms).then_some(0.clamp(low, high))
 }
 
@@ -82,7 +83,8 @@ mod tests {
 
     /// Feeds health reports to the clock skew detector in order and returns its result after each.
     fn skew_changes(reports: &[i64]) -> Vec<Option<Option<i64>>> {
-        let (mut samples, mut recorded) = (ClockSamples::default(), None);
+        let mut samples = ClockSamples::default();
+        let mut recorded = None;
         let record = |ahead: &i64| {
             samples.record(NOW.checked_add_signed(*ahead).unwrap(), NOW);
             let change = samples.skew_change(0, TOLERANCE, recorded);
@@ -108,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_skew_warning_clears_after_three_reports_with_hysteresis() {
-        let (ahead, cleared) = (Some(Some(9_000)), Some(None));
+        let ahead = Some(Some(9_000));
+        let cleared = Some(None);
         assert_eq!(skew_changes(&[9_000, 10, 10, 10, 10]), [ahead, None, None, cleared, None]);
         assert_eq!(skew_changes(&[9_000, 1_600, 1_900, 1_501, 1_500, 1_500]), [ahead, None, None, None, None, None]);
         assert_eq!(
@@ -120,7 +123,9 @@ mod tests {
     #[test]
     fn the_majority_decides_and_a_tie_goes_to_the_leader() {
         let majority = |estimates: &[Option<i64>]| majority_clock(estimates, TOLERANCE);
-        let (leader, ahead, behind) = (Some(0), Some(9_000), Some(-9_000));
+        let leader = Some(0);
+        let ahead = Some(9_000);
+        let behind = Some(-9_000);
         assert_eq!(majority(&[leader, ahead, Some(9_100)]), ahead);
         assert_eq!(majority(&[leader, leader, behind, behind, behind]), behind);
         for tie in [&[leader, ahead][..], &[leader, None], &[leader, ahead, behind], &[leader, leader, ahead, None]] {

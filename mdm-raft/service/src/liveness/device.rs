@@ -110,7 +110,8 @@ impl DeviceEntry {
         }
         self.disk = heartbeat.disk;
         self.crawling_for = heartbeat.crawling_for;
-        (self.faults, self.scrub) = (heartbeat.faults, heartbeat.scrub);
+        self.faults = heartbeat.faults;
+        self.scrub = heartbeat.scrub;
         self.journal_groups = heartbeat.journal_groups;
         self.space = heartbeat.space;
         self.incarnation = heartbeat.incarnation;

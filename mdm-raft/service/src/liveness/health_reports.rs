@@ -100,7 +100,8 @@ struct Report {
 
 impl Report {
     fn new(now: Instant) -> Self {
-        let (metrics, longest_gap) = (BTreeMap::new(), Duration::ZERO);
+        let metrics = BTreeMap::new();
+        let longest_gap = Duration::ZERO;
         let clock = ClockSamples::default();
         Self {
             process: None,
@@ -153,7 +154,9 @@ impl ReportTable {
             let report = self.0.entry(component).or_insert_with(|| Report::new(now));
             // A new process registered, which counts as a sign of life until its first report arrives.
             if report.process.is_some_and(|before| before != process) {
-                (report.at, report.has_reported, report.progress) = (now, true, ProgressReport::default());
+                report.at = now;
+                report.has_reported = true;
+                report.progress = ProgressReport::default();
             }
             report.process = Some(process);
             let status = timeouts.status_after(report.silence(now), report.next);
@@ -182,7 +185,8 @@ impl ReportTable {
 impl Reports {
     /// Records a clock sample: a report stamped `theirs` arrived at the local wall time `ours`.
     pub(crate) fn record_clock(&self, component: Component, theirs: u64, ours: u64) {
-        let (mut table, now) = (self.table(), Instant::now());
+        let mut table = self.table();
+        let now = Instant::now();
         let last = self.last_sample.lock().unwrap_or_else(PoisonError::into_inner).replace((now, ours));
         // After a step of the leader's clock, the first component to report would seem to be the only one that differs.
         if last.is_some_and(|(at, wall)| ours.abs_diff(wall + (now - at).as_millis() as u64) > CLOCK_STEP_MS) {
@@ -209,21 +213,24 @@ impl Reports {
 
     /// Returns the stall detection data of the components whose health report is younger than `max_age`.
     pub(crate) fn progress_reports(&self, max_age: Duration) -> BTreeMap<Component, ProgressReport> {
-        let (table, now) = (self.table(), Instant::now());
+        let table = self.table();
+        let now = Instant::now();
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
         recent.map(|(component, report)| (*component, report.progress.clone())).collect()
     }
 
     /// Returns the avoided network paths in the health reports that are younger than `max_age`.
     pub(crate) fn paths(&self, max_age: Duration) -> Vec<(Component, pflex_proto::pb::PathReport)> {
-        let (table, now) = (self.table(), Instant::now());
+        let table = self.table();
+        let now = Instant::now();
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
         recent.flat_map(|(component, it)| it.progress.paths.iter().map(|path| (*component, path.clone()))).collect()
     }
 
     /// Returns each server with each witness that it cannot reach, by the health reports younger than `max_age`.
     pub(crate) fn unreached_witnesses(&self, max_age: Duration) -> Vec<[pflex_proto::ids::SdsId; 2]> {
-        let (table, now) = (self.table(), Instant::now());
+        let table = self.table();
+        let now = Instant::now();
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
         let pairs = recent.flat_map(|(of, it)| it.progress.unreached_witnesses.iter().map(|to| [of.id.into(), *to]));
         pairs.collect()
@@ -231,7 +238,8 @@ impl Reports {
 
     /// Returns the failing OTLP exports in the health reports that are younger than `max_age`.
     pub(crate) fn export_failures(&self, max_age: Duration) -> Vec<(Component, String)> {
-        let (table, now) = (self.table(), Instant::now());
+        let table = self.table();
+        let now = Instant::now();
         let failing =
             table.0.iter().filter(|(_, it)| !it.progress.export_failure.is_empty() && it.silence(now) < max_age);
         failing.map(|(component, report)| (*component, report.progress.export_failure.clone())).collect()
@@ -239,7 +247,8 @@ impl Reports {
 
     /// Returns the problems of devices in the health reports that are younger than `max_age`.
     pub(crate) fn device_problems(&self, max_age: Duration) -> Vec<(Component, pflex_proto::pb::DeviceProblems)> {
-        let (table, now) = (self.table(), Instant::now());
+        let table = self.table();
+        let now = Instant::now();
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
         recent.filter_map(|(component, report)| Some((*component, report.progress.problems.clone()?))).collect()
     }
@@ -267,7 +276,9 @@ impl Reports {
         tolerance_ms: u64,
         known: impl Fn(Component) -> Option<i64>,
     ) -> Vec<(Component, Option<i64>)> {
-        let (table, now, own) = (self.table(), Instant::now(), ClockSamples::of_leader());
+        let table = self.table();
+        let now = Instant::now();
+        let own = ClockSamples::of_leader();
         let others = || table.0.iter().filter(|(component, _)| Some(**component) != leader);
         let running = others().filter(|(_, report)| report.silence(now) < MAX_CLOCK_SILENCE);
         let estimates: Vec<_> = running.map(|(_, it)| it.clock.estimate(tolerance_ms)).chain([Some(0)]).collect();

@@ -102,7 +102,8 @@ impl DiskHistory {
     /// Accounts for one window, with the loads of the disk and of its peers if they can be compared.
     fn record(&mut self, loads: Option<(Load, Load)>, is_marked: bool) {
         if std::mem::replace(&mut self.was_marked, is_marked) && !is_marked {
-            (self.recoveries, self.streak) = ((self.recoveries + 1).min(MAX_RELAPSES), 0);
+            self.recoveries = (self.recoveries + 1).min(MAX_RELAPSES);
+            self.streak = 0;
         }
         self.is_slow_now = loads.is_some_and(|(own, peers)| own.is_slow(peers));
         if loads.is_some() {
@@ -155,7 +156,8 @@ impl SlowDiskDetector {
             let loads = pools.get(&pool).and_then(|loads| loads.own_and_peers(*id));
             history.record(loads, is_marked);
             if let Some((own, peers)) = loads.filter(|_| !is_marked && history.is_slow_for(CONSECUTIVE_WINDOWS)) {
-                let (own, peers) = (ms(own.mean_us), ms(peers.mean_us));
+                let own = ms(own.mean_us);
+                let peers = ms(peers.mean_us);
                 findings
                     .push((*id, Some(format!("its average disk latency was {own}, against {peers} for its peers"))));
             } else if is_marked
@@ -250,7 +252,8 @@ mod tests {
         /// Runs one window in which each disk has the given operation count and mean latency in microseconds.
         fn window(&mut self, means: &[(u64, u64)]) -> Vec<SlowDiskChange> {
             for (disk, (ios, us)) in self.disks.values_mut().zip(means) {
-                (disk.ios, disk.us) = (disk.ios + ios, disk.us + ios * us);
+                disk.ios += ios;
+                disk.us = disk.us + ios * us;
             }
             let findings = self.detector.close_window(&self.disks, &self.placed, 60 * WINDOW_MS);
             for (id, why) in &findings {

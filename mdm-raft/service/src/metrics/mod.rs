@@ -164,8 +164,8 @@ pub(crate) fn publish(api: Api) -> Observer {
         if is_leader {
             cluster(readings, &api.cluster_status(&api.group().quorum()));
             readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
-            let (all, failing) =
-                (api.read_local(|state| state.snapshots().all_policies().len()), api.failing_schedules().len());
+            let all = api.read_local(|state| state.snapshots().all_policies().len());
+            let failing = api.failing_schedules().len();
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
             let device_reports = api.device_reports();
@@ -182,7 +182,8 @@ pub(crate) fn tokens(scope: &'static str, issued: usize, refused: usize) {
 }
 
 fn raft(readings: &mut Readings<'_>, group: &RaftGroup, is_leader: bool) {
-    let (status, syncs) = (group.status(), group.sync_count());
+    let status = group.status();
+    let syncs = group.sync_count();
     let last = status.last_log.unwrap_or(0);
     readings.put(&TERM, [], status.term as f64);
     readings.put(&LEADING, [], i64::from(is_leader));

@@ -41,7 +41,8 @@ const JOB_KINDS: [(BackupJobKind, &str); 6] = [
 ];
 
 pub(super) fn read(readings: &mut Readings<'_>, api: &Api, state: &State) {
-    let (now_ms, jobs) = (wall_ms(), api.backup_job_rows(state));
+    let now_ms = wall_ms();
+    let jobs = api.backup_job_rows(state);
     for row in api.backup_target_rows(state) {
         target(readings, &row, now_ms);
         target_jobs(readings, &row.name, &jobs, now_ms);

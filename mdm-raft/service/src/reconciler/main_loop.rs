@@ -107,7 +107,8 @@ impl Reconciler {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // When many servers time out at once, the leader delays declaring them down, and its successor confirms. A
         // leader must not take its own delay for a predecessor's, which would lift this mass-failure guard.
-        let (began, mut held_here) = (self.group.log_time(), false);
+        let began = self.group.log_time();
+        let mut held_here = false;
         let mut mark_renewal = MarkRenewal::new();
         let mut slow_disks = SlowDiskDetector::default();
         for tick in 0_u32.. {
@@ -136,7 +137,8 @@ impl Reconciler {
                 self.handle_mass_failure(&held).await;
             }
             if tick % REPORT_TICKS == 0 {
-                let (unreachable, devices) = (self.reports.unreachable_servers(), self.liveness.device_reports());
+                let unreachable = self.reports.unreachable_servers();
+                let devices = self.liveness.device_reports();
                 let health = [
                     reports::transitions(&self.group, &self.reports),
                     reports::clock_skew_command(&self.group, &self.reports),
@@ -338,7 +340,8 @@ impl Reconciler {
             let address = self.group.read_stale(|state| {
                 let registration = state.sds(sds)?.registration.as_ref()?;
                 let is_local = |address: &str| address.parse::<Endpoint>().is_ok_and(|endpoint| endpoint.is_local());
-                let (control, data) = (&registration.addresses.control, &registration.addresses.data);
+                let control = &registration.addresses.control;
+                let data = &registration.addresses.data;
                 // Probing a loopback address says nothing about a server on another host.
                 let may_be_elsewhere = is_local(control) && !data.is_empty() && !is_local(data);
                 (registration.process == process && !may_be_elsewhere).then(|| control.clone())
@@ -347,7 +350,8 @@ impl Reconciler {
             if !lock(&self.probing).insert(sds) {
                 continue;
             }
-            let (liveness, probing) = (self.liveness.clone(), Arc::clone(&self.probing));
+            let liveness = self.liveness.clone();
+            let probing = Arc::clone(&self.probing);
             let networks = self.group.tls().networks().clone();
             tokio::spawn(async move {
                 if is_connection_refused(&address, &networks).await {

@@ -164,7 +164,8 @@ fn sums(state: &State, liveness: &Liveness) -> BTreeMap<String, u64> {
     let mut add = |name: &str, value: u64| *sums.entry(name.to_owned()).or_default() += value;
     let device_reports = liveness.device_reports();
     for pool in state.all_pools() {
-        let (usage, space) = (state.usage_of(pool), state.capacity().pool_space(pool, &device_reports));
+        let usage = state.usage_of(pool);
+        let space = state.capacity().pool_space(pool, &device_reports);
         add("cluster.capacity_bytes", space.capacity.get());
         add("cluster.provisioned_bytes", usage.provisioned.get());
         add("cluster.used_bytes", space.used.get());

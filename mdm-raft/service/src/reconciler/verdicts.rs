@@ -96,7 +96,8 @@ mod tests {
                 dispensable_devices: Vec::new(),
             })
             .collect();
-        let (start, thresholds) = (Instant::now(), Thresholds::from_settings(&Settings::default()));
+        let start = Instant::now();
+        let thresholds = Thresholds::from_settings(&Settings::default());
         let mut tracker = Tracker::default();
         let mut scan_at = |ms| tracker.scan(start + Duration::from_millis(ms), &servers, &thresholds, true).verdicts;
         (0..3_000).step_by(500).for_each(|ms| assert!(scan_at(ms).is_empty()));

@@ -151,7 +151,8 @@ async fn heartbeats_give_the_figures_and_a_dead_holder_is_discarded() {
     let discard = RemoveDeviceRequest { request: None, device_id: holder.get() };
     let dry_run = async || {
         let call = cluster.client.read(TIMEOUT, |connection| {
-            let (mut client, request) = (TopologyClient::with_origin(connection, Uri::from_static(PREFIX)), discard);
+            let mut client = TopologyClient::with_origin(connection, Uri::from_static(PREFIX));
+            let request = discard;
             async move { client.discard_device(request).await }
         });
         call.await

@@ -42,7 +42,8 @@ fn has_primaries(map: &ClusterMap, sds: u32) -> bool {
 async fn a_server_is_stopped_under_one_leader_and_back_under_another() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
-    let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
     let id = two.id;
     one.wait_for_map(|map| has_primaries(map, id)).await;

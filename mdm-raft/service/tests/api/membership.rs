@@ -107,9 +107,12 @@ struct Writer {
 
 impl Writer {
     fn start(cluster: &Arc<Cluster>) -> Self {
-        let (should_stop, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let should_stop = Arc::new(AtomicBool::new(false));
+        let written = Arc::new(AtomicU64::new(0));
         let task = tokio::spawn({
-            let (cluster, should_stop, written) = (Arc::clone(cluster), should_stop.clone(), written.clone());
+            let cluster = Arc::clone(cluster);
+            let should_stop = should_stop.clone();
+            let written = written.clone();
             async move {
                 let mut longest = Duration::ZERO;
                 for number in 0.. {
@@ -255,7 +258,8 @@ async fn invalid_membership_changes_are_refused_and_change_nothing() {
 
     // With one of three MDMs down, removing another would leave two members and no quorum.
     let leader = cluster.status().await.leader;
-    let (down, up) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let down = leader % 3 + 1;
+    let up = (leader + 1) % 3 + 1;
     cluster.take_member(down).stop().await;
     assert_eq!(reason(cluster.remove(up, false).await), Reason::Precondition);
     assert_eq!(cluster.voters().await, [1, 2, 3].into());
@@ -385,9 +389,12 @@ async fn a_reinstalled_host_takes_its_old_place_by_joining() {
     let mut lost = cluster.take_member(3);
     lost.stop().await;
     let mut new = cluster.joining_member(4, cluster.client.members());
-    let (join, old) = (new.file.join.as_mut().unwrap(), lost.file.members[2].clone());
+    let join = new.file.join.as_mut().unwrap();
+    let old = lost.file.members[2].clone();
     // An MDM that has joined with a token knows its store's uuid, and adds itself.
-    (join.api, join.raft, join.store) = (old.api, old.raft, Some(StoreUuid(uuid::Uuid::new_v4())));
+    join.api = old.api;
+    join.raft = old.raft;
+    join.store = Some(StoreUuid(uuid::Uuid::new_v4()));
     new.start();
     let replaced = async {
         while !cluster

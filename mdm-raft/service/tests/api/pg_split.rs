@@ -46,7 +46,8 @@ async fn register_sdc(cluster: &Cluster, name: &str, follows_doubling: bool) -> 
 async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 512).await;
-    let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
     let before = one.wait_for_map(|map| map.pgs.len() == 512 && map.volume_named("v").is_some()).await;
     let api = cluster.members.lock().unwrap()[1].api();
@@ -86,7 +87,8 @@ async fn a_watcher_gets_the_pool_and_all_its_pgs_in_one_update() {
 async fn the_pool_counts_devices_that_have_not_applied_the_split() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
-    let (_one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let _one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
     wait_for_pending_devices(&cluster, 0).await;
     two.behavior.send_modify(|behavior| behavior.stuck = true);

@@ -47,7 +47,8 @@ async fn map_of(cluster: &Cluster, at_least: u64) -> Vec<String> {
         .await
         .unwrap()
         .into_inner();
-    let (mut received, mut revision) = (Vec::new(), 0);
+    let mut received = Vec::new();
+    let mut revision = 0;
     loop {
         let reply = stream.message().await.unwrap().unwrap();
         for update in reply.updates {

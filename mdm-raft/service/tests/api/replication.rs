@@ -36,16 +36,19 @@ async fn pair(cluster: &Cluster) -> u32 {
     other.create_pool("p", 8).await;
     other.create_sdc("c").await;
     let invited = other.client.write(TIMEOUT, |connection, request| {
-        let (request, settings) = (Some(request), Some(peer_settings()));
+        let request = Some(request);
+        let settings = Some(peer_settings());
         let message = InvitePeerRequest { request, peer: "a".into(), settings, valid_ms: 0 };
         async move { ReplicationsClient::new(connection).invite_peer(message).await }
     });
-    let (token, cluster_id) = (invited.await.unwrap().token, other.id.as_bytes().to_vec());
+    let token = invited.await.unwrap().token;
+    let cluster_id = other.id.as_bytes().to_vec();
     other.stop().await;
 
     let sdc_id = cluster.create_sdc("c").await;
     let added = cluster.client.write(TIMEOUT, |connection, request| {
-        let (request, settings) = (Some(request), Some(peer_settings()));
+        let request = Some(request);
+        let settings = Some(peer_settings());
         let message = AddPeerRequest { request, peer: "b".into(), settings, token: token.clone() };
         async move { ReplicationsClient::new(connection).add_peer(message).await }
     });

@@ -25,7 +25,8 @@ async fn plan(cluster: &Cluster, pool: &str) -> Result<PlanRebalanceReply, MdmEr
 
 async fn rename(cluster: &Cluster, kind: RenameKind, name: &str, new_name: &str) -> Result<(), MdmError> {
     let renamed = cluster.client.write(TIMEOUT, |connection, request| {
-        let (name, new_name) = (name.to_owned(), new_name.to_owned());
+        let name = name.to_owned();
+        let new_name = new_name.to_owned();
         let message = RenameObjectRequest { request: Some(request), kind: kind.into(), name, new_name };
         async move { TopologyClient::new(connection).rename(message).await }
     });

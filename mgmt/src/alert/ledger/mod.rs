@@ -139,7 +139,8 @@ impl Ledger {
 
     /// Returns the marks that the MDM should put, and those that it should remove.
     pub(crate) fn changes(&self) -> (Vec<AlertMark>, Vec<AlertMark>) {
-        let (mut put, mut removed) = (Vec::new(), Vec::new());
+        let mut put = Vec::new();
+        let mut removed = Vec::new();
         for (key, edit) in self.edits.iter().filter(|(_, edit)| edit.delivery.is_none()).take(MAX_CHANGES) {
             let (channel, rule, object) = key.clone();
             match &edit.mark {
@@ -177,7 +178,8 @@ impl Ledger {
             let Some(rule) = Rule::of(&old.rule) else { continue };
             let severity = if old.critical { Severity::Critical } else { Severity::Warning };
             let finding = Finding { rule, object: old.object.clone(), severity, text: String::new() };
-            let (id, raised_at_ms) = (old.id, old.raised_at_ms);
+            let id = old.id;
+            let raised_at_ms = old.raised_at_ms;
             let alert = Alert { id, finding, raised_at_ms, acknowledged: None, resolved_at_ms: Some(now_ms) };
             due.push(Notice { ticket: self.deliver(old.key(), None), event: Event::Resolved, console: old.by, alert });
         }
@@ -201,8 +203,8 @@ impl Ledger {
                     continue;
                 }
             };
-            let (console, alert) =
-                (mark.by.clone(), Alert { id: mark.id, raised_at_ms: mark.raised_at_ms, ..alert.clone() });
+            let console = mark.by.clone();
+            let alert = Alert { id: mark.id, raised_at_ms: mark.raised_at_ms, ..alert.clone() };
             due.push(Notice { ticket: self.deliver(mark.key(), Some(mark)), event, console, alert });
         }
         due
@@ -245,7 +247,8 @@ impl Ledger {
                 self.unmatched.insert(key, since_ms);
             }
         }
-        let (shared, mut theirs) = (std::mem::take(&mut self.acknowledged), Vec::new());
+        let shared = std::mem::take(&mut self.acknowledged);
+        let mut theirs = Vec::new();
         for alert in sight.open {
             let who = alert.acknowledged.as_ref().map(|(who, _)| who.as_str());
             let mark = mark_of(ACKNOWLEDGED, alert, who.unwrap_or_default());

@@ -50,8 +50,13 @@ fn fault(object: &str, severity: Severity) -> Finding {
 /// deaths. `records_early` plants the bug of recording a mark before its delivery.
 fn simulate(seed: u64, deaths_per_mille: u32, records_early: bool) -> Result<(u32, u32), String> {
     let mut random = StdRng::seed_from_u64(seed);
-    let (mut consoles, mut mdm) = (["a", "b", "c"].map(Console::new), SharedAlerts::default());
-    let (mut sender, mut is_down, mut is_told_down, mut repeats, mut deaths) = (0, false, false, 0, 0);
+    let mut consoles = ["a", "b", "c"].map(Console::new);
+    let mut mdm = SharedAlerts::default();
+    let mut sender = 0;
+    let mut is_down = false;
+    let mut is_told_down = false;
+    let mut repeats = 0;
+    let mut deaths = 0;
     for round in 0..300 {
         // The last rounds are quiet.
         let is_quiet = round % 30 >= 26;
@@ -60,7 +65,8 @@ fn simulate(seed: u64, deaths_per_mille: u32, records_early: bool) -> Result<(u3
         for (number, console) in consoles.iter_mut().enumerate() {
             console.step(&faults, &mut mdm, if number == sender { Duty::Sender } else { Duty::Standby }, round);
             if records_early {
-                let (put, removed) = (console.ledger.edits.values().filter_map(|it| it.mark.clone()).collect(), vec![]);
+                let put = console.ledger.edits.values().filter_map(|it| it.mark.clone()).collect();
+                let removed = vec![];
                 mdm = mdm.with(&AlertChanges { put, removed, ..AlertChanges::default() });
             }
         }
@@ -73,7 +79,8 @@ fn simulate(seed: u64, deaths_per_mille: u32, records_early: bool) -> Result<(u3
         }
         if dies {
             consoles[sender] = Console::new("restarted");
-            (sender, deaths) = ((sender + 1) % consoles.len(), deaths + 1);
+            sender = (sender + 1) % consoles.len();
+            deaths += 1;
             // The successor cannot know of an unrecorded message, so the fault must last until it has looked.
             consoles[sender].step(&faults, &mut mdm, Duty::Sender, round);
             for notice in consoles[sender].deliver() {
@@ -100,7 +107,9 @@ fn the_receiver_learns_each_state_and_a_message_repeats_only_after_a_death() {
 
 #[test]
 fn a_successor_escalates_and_resolves_under_the_first_id() {
-    let (mut first, mut second, mut mdm) = (Console::new("a"), Console::new("b"), SharedAlerts::default());
+    let mut first = Console::new("a");
+    let mut second = Console::new("b");
+    let mut mdm = SharedAlerts::default();
     second.tracker = AlertTracker::new(Vec::new(), 70);
     let mut sent = |console: &mut Console, faults: &[Finding]| {
         console.step(faults, &mut mdm, Duty::Sender, 0);
@@ -120,7 +129,8 @@ fn a_successor_escalates_and_resolves_under_the_first_id() {
 
 #[test]
 fn a_console_without_a_poll_reports_only_the_outage() {
-    let (mut console, mut mdm) = (Console::new("a"), SharedAlerts::default());
+    let mut console = Console::new("a");
+    let mut mdm = SharedAlerts::default();
     console.step(&[fault("sds a", Severity::Warning)], &mut mdm, Duty::Sender, 0);
     console.deliver();
     let silence = Finding { rule: Rule::Silent, ..fault("cluster", Severity::Critical) };
@@ -132,7 +142,9 @@ fn a_console_without_a_poll_reports_only_the_outage() {
 
 #[test]
 fn an_acknowledgement_reaches_a_console_that_lags_and_ends_with_its_alert() {
-    let (mut first, mut second, mut mdm) = (Console::new("a"), Console::new("b"), SharedAlerts::default());
+    let mut first = Console::new("a");
+    let mut second = Console::new("b");
+    let mut mdm = SharedAlerts::default();
     let mut state = |console: &mut Console, faults: &[Finding], now_ms| {
         console.step(faults, &mut mdm, Duty::Standby, now_ms);
         console.step(faults, &mut mdm, Duty::Standby, now_ms);

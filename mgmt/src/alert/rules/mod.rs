@@ -140,7 +140,8 @@ fn rule_of(reason: &Reason) -> Option<(Rule, Severity)> {
 /// Warns in the last fifth of a certificate's lifetime (days to years), which timely renewal never reaches, but at most
 /// [`CERTIFICATE_WARNING_MS`] before expiry.
 fn check_certificate(one: &Certificate, now_ms: u64) -> Option<Finding> {
-    let (whole_ms, left_ms) = (one.until_ms.saturating_sub(one.from_ms), one.until_ms.saturating_sub(now_ms));
+    let whole_ms = one.until_ms.saturating_sub(one.from_ms);
+    let left_ms = one.until_ms.saturating_sub(now_ms);
     let soon_ms = (whole_ms / 5).min(CERTIFICATE_WARNING_MS);
     (left_ms <= soon_ms).then(|| {
         let severity = if left_ms <= soon_ms / 4 { Severity::Critical } else { Severity::Warning };

@@ -18,7 +18,8 @@ const THRESHOLDS: [(&str, &str); 2] = [
 
 impl RequestContext {
     pub(super) async fn set_pool_thresholds(&self, id: Id, params: &Params) -> Result<()> {
-        let [filling_percent, nearly_full_percent] = [params.get(THRESHOLDS[0].0)?, params.get(THRESHOLDS[1].0)?];
+        let filling_percent = params.get(THRESHOLDS[0].0)?;
+        let nearly_full_percent = params.get(THRESHOLDS[1].0)?;
         if filling_percent.or(nearly_full_percent).is_none() {
             return Err(missing(THRESHOLDS[0].0));
         }

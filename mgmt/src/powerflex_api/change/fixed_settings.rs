@@ -141,7 +141,8 @@ fn check_special(kind: Kind, action: &str, object: &Value, params: &Params) -> R
         }
         (System, "switchClusterMode") => ("clusterMode", cluster["clusterMode"] == text("mode")?),
         (System, "renameMdm") => {
-            let (id, name) = (text("id")?, text("newName")?);
+            let id = text("id")?;
+            let name = text("newName")?;
             let mut members = as_array(&cluster["slaves"]).iter().chain([&cluster["master"]]);
             ("the name of an MDM", members.any(|mdm| mdm["id"] == id && mdm["name"] == name))
         }

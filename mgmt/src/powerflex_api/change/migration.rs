@@ -77,7 +77,9 @@ impl RequestContext {
 
 /// Builds the warning for a tree that moves only in part: PowerFlex moves all of it, pflex a volume and its snapshots.
 fn left_behind_warning(moved: &pb::Volume, volumes: &[pb::Volume]) -> Option<String> {
-    let (mut family, prefix, mut left) = (vec![moved.id], format!("{}@", moved.name), 0);
+    let mut family = vec![moved.id];
+    let prefix = format!("{}@", moved.name);
+    let mut left = 0;
     // Volumes are listed in id order, so each snapshot comes after its source.
     for other in volumes.iter().filter(|other| other.vtree_id == moved.vtree_id && other.id != moved.id) {
         if other.name.starts_with(&prefix) || family.contains(&other.snapshot_of) {

@@ -69,7 +69,8 @@ impl RequestContext {
         if params.get::<u32>("maxNumPaths")?.or(params.get("maxNumSysPorts")?).is_some() {
             return Err(Error::unsupported("limits on the paths of a host"));
         }
-        let (given, nqn) = (params.name("name")?, params.require("nqn")?);
+        let given = params.name("name")?;
+        let nqn = params.require("nqn")?;
         let name = given.clone().unwrap_or_else(base64_names::provisional);
         let host = if self.has_host_policy().await? {
             mdm_write!(self.caller, Hosts.create_by_policy(CreateHostByPolicyRequest { request: None, name, nqn }))?

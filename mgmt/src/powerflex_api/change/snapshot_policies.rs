@@ -106,8 +106,8 @@ fn deletion_warning(preview: &pb::SchedulePreview) -> Option<String> {
     /// Maximum snapshot names in the `Warning` header, because HTTP clients limit the size of headers.
     const MAX_NAMES: usize = 10;
     let names = &preview.deleted_snapshots[..preview.deleted_snapshots.len().min(MAX_NAMES)];
-    let (count, more) =
-        (preview.deleted_count, if preview.deleted_count > names.len() as u64 { " and more" } else { "" });
+    let count = preview.deleted_count;
+    let more = if preview.deleted_count > names.len() as u64 { " and more" } else { "" };
     (count > 0)
         .then(|| format!("{count} snapshots will be deleted after the policy's next run: {}{more}", names.join(", ")))
 }

@@ -28,9 +28,11 @@ impl RequestContext {
     pub(super) async fn snapshot_volumes(&self, params: &Params) -> Result<Value> {
         let protect_for_ms = u64::from(params.get::<u32>("retentionPeriodInMin")?.unwrap_or(0)) * MINUTE_MS;
         let read_only = params.read_only("accessModeLimit")?.unwrap_or(protect_for_ms != 0);
-        let (mut targets, mut unnamed) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut unnamed = Vec::new();
         for definition in params.require::<Vec<Params>>("snapshotDefs")? {
-            let (volume, name) = (definition.id("volumeId", Kind::Volume)?, definition.name("snapshotName")?);
+            let volume = definition.id("volumeId", Kind::Volume)?;
+            let name = definition.name("snapshotName")?;
             unnamed.push(name.is_none());
             targets.push((volume, name.unwrap_or_else(base64_names::provisional)));
         }
@@ -140,7 +142,8 @@ impl RequestContext {
     /// Restores a volume from a snapshot. Then removes the safety snapshot that pflex takes of the old content, because
     /// a PowerFlex client does not know of it and would never delete it.
     async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
-        let (volume, snapshot) = (id.reference(), snapshot.reference());
+        let volume = id.reference();
+        let snapshot = snapshot.reference();
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
         match mdm_write!(self.caller, Snapshots.restore(request))?.safety_snapshot {
             Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),

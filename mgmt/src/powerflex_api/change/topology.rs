@@ -24,7 +24,8 @@ impl RequestContext {
     }
 
     pub(super) async fn create_pool(&self, name: String, params: &Params) -> Result<Id> {
-        let (media, spare_percent) = (params.one_of("mediaType", MEDIA_TYPES)?, params.get("sparePercentage")?);
+        let media = params.one_of("mediaType", MEDIA_TYPES)?;
+        let spare_percent = params.get("sparePercentage")?;
         let paused = params.get::<bool>("rebuildEnabled")?.map(|enabled| !enabled);
         if let Some(asked) = params.get::<bool>("rebalanceEnabled")?
             && self.settings().await?.get("rebalance.auto") != Some(&asked.into())
@@ -76,8 +77,10 @@ impl RequestContext {
 
     /// Handles PowerFlex's request to add a device: assigns one that its server has already registered to a pool.
     pub(super) async fn add_device(&self, params: &Params) -> Result<Id> {
-        let (sds, pool) = (params.id("sdsId", Kind::Sds)?, params.id("storagePoolId", Kind::StoragePool)?);
-        let (path, name) = (params.require::<String>("deviceCurrentPathname")?, params.get::<String>("name")?);
+        let sds = params.id("sdsId", Kind::Sds)?;
+        let pool = params.id("storagePoolId", Kind::StoragePool)?;
+        let path = params.require::<String>("deviceCurrentPathname")?;
+        let name = params.get::<String>("name")?;
         let media = params.one_of("mediaType", MEDIA_TYPES)?;
         let devices: Vec<pb::Device> = self.servers().await?.into_iter().flat_map(|row| row.devices).collect();
         let device =
@@ -155,7 +158,8 @@ impl RequestContext {
     }
 
     pub(super) async fn rename(&self, id: Id, new_name: String) -> Result<()> {
-        let (name, taken) = (id.reference(), |error| Error::from(error).map_name_conflict(id.kind));
+        let name = id.reference();
+        let taken = |error| Error::from(error).map_name_conflict(id.kind);
         let kind = match id.kind {
             Kind::ProtectionDomain => RenameKind::Domain,
             Kind::StoragePool => RenameKind::Pool,

@@ -125,7 +125,8 @@ impl RequestContext {
             Error::new(StatusCode::NOT_FOUND, format!("A {} has no relationship {}", id.kind, quoted(name)))
         })?;
         let id = self.current_id(id).await?;
-        let (mut objects, wanted) = (self.objects(kind).await?, json!(id));
+        let mut objects = self.objects(kind).await?;
+        let wanted = json!(id);
         match tie {
             object_relationships::Membership::All => {}
             object_relationships::Membership::Field(field) => objects.retain(|object| object[field] == wanted),

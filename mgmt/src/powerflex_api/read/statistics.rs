@@ -61,7 +61,8 @@ impl RequestContext {
         }
         let objects =
             if params.is_set("allIds") { self.objects(kind).await } else { self.selected(kind, params).await }?;
-        let (figures, mut answer) = (self.statistics_source(kind, None).await?, Map::new());
+        let figures = self.statistics_source(kind, None).await?;
+        let mut answer = Map::new();
         for object in objects {
             let id = kind.parse(text(&object["id"]))?;
             answer.insert(id.to_string(), select(&figures.statistics(id), &properties));
@@ -119,7 +120,8 @@ impl StatisticsSource {
         let mut statistics = match id.kind {
             Kind::System | Kind::ProtectionDomain | Kind::StoragePool => {
                 let mut sums = merged(self.devices(id), self.capacity(id, &volumes));
-                (sums["numOfVolumes"], sums["volumeIds"]) = (json!(ids.len()), json!(ids));
+                sums["numOfVolumes"] = json!(ids.len());
+                sums["volumeIds"] = json!(ids);
                 sums
             }
             Kind::VTree => {
@@ -186,7 +188,9 @@ impl StatisticsSource {
     }
 
     fn devices(&self, id: Id) -> Value {
-        let (mut servers, mut ids, mut bytes) = (BTreeSet::new(), Vec::new(), 0);
+        let mut servers = BTreeSet::new();
+        let mut ids = Vec::new();
+        let mut bytes = 0;
         for (sds, devices) in self.servers.iter().filter_map(|row| Some((row.sds.as_ref()?, &row.devices))) {
             let owners =
                 [Kind::Sds.id(sds.id), Kind::FaultSet.id(sds.fault_set_id), Kind::ProtectionDomain.id(sds.domain_id)];

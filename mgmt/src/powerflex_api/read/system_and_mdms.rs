@@ -10,7 +10,8 @@ use crate::powerflex_api::{Result, context::RequestContext, object_id::Kind};
 impl RequestContext {
     pub(super) async fn system(&self) -> Result<Value> {
         let (id, cluster, settings) = tokio::try_join!(self.system_id(), self.mdm_cluster(), self.settings())?;
-        let (release, nqn) = (self.release().await?, nvme::system_nqn(self.cluster_id().await?));
+        let release = self.release().await?;
+        let nqn = nvme::system_nqn(self.cluster_id().await?);
         let restricted = settings.get("sdc.approval") == Some(&1);
         Ok(json!({
             "id": id,
@@ -32,7 +33,9 @@ impl RequestContext {
     }
 
     pub(super) async fn mdm_cluster(&self) -> Result<Value> {
-        let (id, status, release) = (self.system_id().await?, self.status().await?, self.release().await?);
+        let id = self.system_id().await?;
+        let status = self.status().await?;
+        let release = self.release().await?;
         let (learners, voters): (Vec<_>, Vec<_>) = status.members.iter().partition(|member| member.role == "learner");
         let good = voters.iter().filter(|member| member.state == "up").count();
         let mode = match voters.len() {

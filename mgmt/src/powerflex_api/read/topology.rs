@@ -49,7 +49,8 @@ impl RequestContext {
         let has_hosts = rows.iter().filter_map(|row| row.sdc.as_ref()?.nvme).any(|role| role.is_host);
         let hosts = if has_hosts { self.nvme_hosts().await? } else { Vec::new() };
         let object = |row: &pb::SdcRow| {
-            let (id, object) = (row.sdc.as_ref()?.id, sdc(row, system)?);
+            let id = row.sdc.as_ref()?.id;
+            let object = sdc(row, system)?;
             Some(match hosts.iter().find(|host| host.id == id) {
                 Some(host) => super::nvme::as_host(object, host),
                 None => object,
@@ -177,7 +178,8 @@ fn device(device: &pb::Device, labels: &Properties) -> Value {
 
 fn sdc(row: &pb::SdcRow, system: Id) -> Option<Value> {
     let sdc = row.sdc.as_ref()?;
-    let (ip, host) = (sdc_ip(sdc), row.component.as_ref().and_then(|component| component.host.as_ref()));
+    let ip = sdc_ip(sdc);
+    let host = row.component.as_ref().and_then(|component| component.host.as_ref());
     let digits = system.to_string().to_uppercase();
     Some(json!({
         "id": Kind::Sdc.id(sdc.id),

@@ -44,7 +44,8 @@ impl RequestContext {
 }
 
 fn migration(running: &pb::ShowMoveReply, pools: &[pb::PoolRow]) -> Option<Value> {
-    let (volume, moving) = (running.volume.as_ref()?, running.moving.as_ref()?);
+    let volume = running.volume.as_ref()?;
+    let moving = running.moving.as_ref()?;
     let destination = pools.iter().filter_map(|row| row.pool.as_ref()).find(|pool| pool.name == moving.to_pool);
     Some(json!({
         "migrationStatus": "MigrationNormal",

@@ -61,7 +61,8 @@ impl Store {
         let is_cluster = object == Object::Cluster;
         let tiers: &[Tier] = if is_cluster { &TIERS } else { &OBJECT_TIERS };
         let index = tiers.iter().position(|tier| tier.retention_s >= range_s).unwrap_or(tiers.len() - 1);
-        let (tier, range_s) = (tiers[index], range_s.min(tiers[index].retention_s));
+        let tier = tiers[index];
+        let range_s = range_s.min(tiers[index].retention_s);
         let shortest_s = if is_cluster { range_s / MAX_CLUSTER_POINTS } else { 0 };
         let span_s = shortest_s.max(1).next_multiple_of(tier.span_s);
         let since_s = now_s.saturating_sub(range_s).next_multiple_of(span_s);
@@ -101,7 +102,8 @@ fn object_samples(connection: &Connection, object: Object, tier: Tier, since_s: 
     let sql = "SELECT at_s, entries FROM object_samples WHERE span_s = ? AND at_s >= ? AND shard = ? ORDER BY at_s";
     let mut statement = connection.prepare_cached(sql)?;
     let mut rows = statement.query([signed(tier.span_s), signed(since_s), shard(object)])?;
-    let (key, mut samples) = (key(object), Vec::new());
+    let key = key(object);
+    let mut samples = Vec::new();
     while let Some(row) = rows.next()? {
         let entries: Vec<u8> = row.get(1)?;
         if let Some((_, values)) = entries.chunks(ENTRY_BYTES).find(|entry| entry.starts_with(&key)).and_then(decode) {
@@ -142,7 +144,8 @@ fn put(connection: &Connection, tier: Tier, at_s: u64, mut objects: Vec<(Object,
     }
     let sql = "INSERT OR REPLACE INTO object_samples (span_s, at_s, shard, entries) VALUES (?, ?, ?, ?)";
     let mut statement = connection.prepare_cached(sql)?;
-    let (span_s, at_s) = (signed(tier.span_s), signed(at_s / tier.span_s * tier.span_s));
+    let span_s = signed(tier.span_s);
+    let at_s = signed(at_s / tier.span_s * tier.span_s);
     shards.iter().try_for_each(|(shard, entries)| statement.execute(params![span_s, at_s, shard, entries]).map(drop))
 }
 
@@ -185,7 +188,8 @@ fn decode(entry: &[u8]) -> Option<(Object, Values)> {
     let mut values = Values::UNKNOWN;
     for value in &mut values.0 {
         let (bytes, next) = rest.split_first_chunk()?;
-        (*value, rest) = (f32::from_le_bytes(*bytes), next);
+        *value = f32::from_le_bytes(*bytes);
+        rest = next;
     }
     Some((object, values))
 }

@@ -39,7 +39,8 @@ async fn each_object_has_its_own_history_which_survives_a_restart() {
         store.put_object_samples(START_S + u64::from(round) * 10, values.collect()).await.unwrap();
     }
     drop(store);
-    let (store, now_s) = (Store::open(dir.path()).unwrap(), START_S + 75);
+    let store = Store::open(dir.path()).unwrap();
+    let now_s = START_S + 75;
     for (object, base) in objects.into_iter().zip([0.0, 10.0, 20.0, 30.0, 40.0]) {
         assert_eq!(used(&store, object, now_s, 900).await.len(), 8);
         assert_eq!(used(&store, object, now_s, 3_600).await, [(START_S, base + 2.5), (START_S + 60, base + 6.5)]);
@@ -55,7 +56,8 @@ async fn each_object_has_its_own_history_which_survives_a_restart() {
 
 #[tokio::test]
 async fn the_number_of_intervals_is_bounded_also_when_the_clock_is_set_back() {
-    let (store, end_s) = (Store::in_memory(), START_S + 32 * DAY_S);
+    let store = Store::in_memory();
+    let end_s = START_S + 32 * DAY_S;
     let days = (START_S..end_s - 2 * DAY_S).step_by(7_200);
     let hours = (end_s - 2 * DAY_S..end_s - 7_200).step_by(900);
     for now_s in days.chain(hours).chain((end_s - 7_200..=end_s).step_by(10)) {
@@ -92,7 +94,8 @@ async fn a_month_of_ten_thousand_busy_volumes_fits_the_documented_size() {
         }
     }
     for now_s in (START_S..=START_S + 60).step_by(10) {
-        let (objects, began) = (volumes(0..10_000), Instant::now());
+        let objects = volumes(0..10_000);
+        let began = Instant::now();
         store.put_object_samples(now_s, objects).await.unwrap();
         println!("the round at {} s took {:.1?}", now_s - START_S, began.elapsed());
     }
@@ -108,7 +111,8 @@ async fn a_month_of_ten_thousand_busy_volumes_fits_the_documented_size() {
 #[tokio::test]
 async fn the_file_of_release_0_3_0_keeps_its_data_and_still_opens_in_that_release() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, sample) = (dir.path().join("mgmt.db"), include_str!("release_0_3_0.sql"));
+    let path = dir.path().join("mgmt.db");
+    let sample = include_str!("release_0_3_0.sql");
     Connection::open(&path).unwrap().execute_batch(sample).unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.put_object_samples(6_000, volumes(1..2)).await.unwrap();

@@ -196,7 +196,8 @@ mod tests {
 
     fn ignored(path: &str, body: Value) -> Result<String, String> {
         let action = crate::web::action::find(path).unwrap();
-        let (params, query) = (ActionParams::from_json(body).unwrap(), ActionParams::default());
+        let params = ActionParams::from_json(body).unwrap();
+        let query = ActionParams::default();
         unknown_fields(action, &params, &query).map(|names| names.join(" ")).map_err(|refusal| refusal.to_string())
     }
 

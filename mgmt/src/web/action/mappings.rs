@@ -78,7 +78,8 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 async fn mapped_clients(subject: &Subject<'_>, with_limits: bool) -> Result<Prefill, ActionError> {
-    let (volume, names) = (subject.volume().await?, client_names(&subject.poll));
+    let volume = subject.volume().await?;
+    let names = client_names(&subject.poll);
     let choice = |mapping: &Mapping| {
         // A client that is newer than the last poll is addressed by its id.
         let name = names.get(&mapping.sdc_id).map_or_else(|| format!("id:{}", mapping.sdc_id), ToString::to_string);
@@ -92,21 +93,24 @@ async fn mapped_clients(subject: &Subject<'_>, with_limits: bool) -> Result<Pref
 
 async fn map(call: Call<'_>) -> Result<Done, ActionError> {
     let (request, ..) = request(call).await?;
-    let (volume, sdc) = (request.volume.clone(), request.sdc.clone());
+    let volume = request.volume.clone();
+    let sdc = request.sdc.clone();
     let reply = mdm_write!(call.caller, Properties.map_volume_if(request))?;
     let writers = find_volume(call.caller, &volume).await.ok().as_ref().and_then(safety_warnings::several_writers);
     Ok(Done::new(format!("Volume {volume} is mapped to {sdc}.{}", pending_revocation_note(&reply))).warning(writers))
 }
 
 async fn unmap(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (volume, sdc) = (params.text("volume")?, params.text("client")?);
+    let volume = params.text("volume")?;
+    let sdc = params.text("client")?;
     let message = format!("Volume {volume} is no longer mapped to {sdc}.");
     let reply = caller.unmap(&volume, &sdc).await?;
     Ok(Done::new(message + &pending_revocation_note(&reply)))
 }
 
 async fn limit(Call { caller, params, .. }: Call<'_>, has_client: bool) -> Result<Done, ActionError> {
-    let (volume, sdc) = (params.text("volume")?, if has_client { params.text("client")? } else { String::new() });
+    let volume = params.text("volume")?;
+    let sdc = if has_client { params.text("client")? } else { String::new() };
     let (iops_limit, bandwidth_limit) = limits(params)?;
     if iops_limit.or(bandwidth_limit).is_none() {
         let message = "`iops` and `bandwidth` are missing; give at least one";
@@ -150,12 +154,14 @@ async fn lost_writes(call: Call<'_>) -> Option<String> {
 
 /// Builds the MDM request that maps a volume to a client. Also returns the volume's current state and the client's id.
 async fn request(Call { caller, params, .. }: Call<'_>) -> Result<(MapVolumeIfRequest, Volume, u32), ActionError> {
-    let (volume, sdc) = (params.text("volume")?, params.text("client")?);
+    let volume = params.text("volume")?;
+    let sdc = params.text("client")?;
     let can_write = match params.text("access")?.as_str() {
         "default" => None,
         _ => Some(params.choice("access", "read-write", "read-only")?),
     };
-    let ((iops_limit, bandwidth_limit), exclusive) = (limits(params)?, params.flag("exclusive")?);
+    let (iops_limit, bandwidth_limit) = limits(params)?;
+    let exclusive = params.flag("exclusive")?;
     let found = find_volume(caller, &volume).await?;
     let sdc_id = find_client(caller, &sdc).await.map_err(|error| error.at_if(tonic::Code::NotFound, "client"))?.id;
     let access = match can_write {

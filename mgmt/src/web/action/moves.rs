@@ -47,7 +47,8 @@ async fn can_move(subject: &Subject<'_>) -> Result<bool, ActionError> {
 }
 
 async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let (own, prefill) = (subject.volume().await?.pool_id, Prefill::offered_if(can_move(subject).await?));
+    let own = subject.volume().await?.pool_id;
+    let prefill = Prefill::offered_if(can_move(subject).await?);
     let pools = subject.poll.pools.iter().filter_map(|row| row.pool.as_ref()).filter(|pool| pool.id != own);
     Ok(prefill.choices("pool", pools.map(|pool| &pool.name)))
 }
@@ -59,7 +60,8 @@ async fn is_clone(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 }
 
 async fn move_to_pool(call: Call<'_>) -> Result<Done, ActionError> {
-    let (name, pool) = (call.params.text("volume")?, call.params.text("pool")?);
+    let name = call.params.text("volume")?;
+    let pool = call.params.text("pool")?;
     Ok(Done::new(match begin(call, &name, &pool).await? {
         true => format!("Volume {name} is moving to pool {pool}."),
         false => format!("Volume {name} is already in pool {pool}."),

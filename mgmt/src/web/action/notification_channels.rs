@@ -147,7 +147,8 @@ fn mail(params: &ActionParams, set: Option<&Mail>) -> Result<Option<Mail>, Actio
             ));
         }
     };
-    let (server, user) = (params.text("server")?, params.raw("user").trim());
+    let server = params.text("server")?;
+    let user = params.raw("user").trim();
     // The SMTP password is not trimmed, because it may begin or end with spaces.
     let password = match params.raw("password") {
         "" => set.and_then(|set| set.password_for(&server, encryption, user)).unwrap_or_default(),
@@ -196,7 +197,8 @@ mod tests {
         let half = mail(&params(json!({"encryption": "tls", "to": "a@example.org"})), None).unwrap_err().to_string();
         assert!(half.contains("`server` is missing, but `to`"), "{half}");
         let form = |server: &str, password: &str| {
-            let (from, to) = ("p@example.org", "a@example.org");
+            let from = "p@example.org";
+            let to = "a@example.org";
             params(
                 json!({"server": server, "encryption": "tls", "from": from, "to": to, "user": "me", "password": password}),
             )

@@ -91,7 +91,8 @@ pub(super) const ACTIONS: &[Action] = &[
 ];
 
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, nqn) = (params.text("name")?, params.text("nqn")?.trim().to_owned());
+    let name = params.text("name")?;
+    let nqn = params.text("nqn")?.trim().to_owned();
     let without_authentication = params.flag("no_authentication")?;
     let networks = params.optional("networks", networks_or_any)?.unwrap_or_default();
     let identifiers =
@@ -104,7 +105,8 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn set_networks(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, networks) = (params.text("host")?, networks_or_any(params, "networks")?);
+    let name = params.text("host")?;
+    let networks = networks_or_any(params, "networks")?;
     let request = SetHostNetworksRequest { request: None, name, networks };
     let host = mdm_write!(caller, Hosts.set_networks(request))?;
     Ok(Done::new(match host.networks.is_empty() {
@@ -145,7 +147,8 @@ async fn connect_command(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
 }
 
 async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, required) = (params.text("host")?, !params.flag("no_authentication")?);
+    let name = params.text("host")?;
+    let required = !params.flag("no_authentication")?;
     let request = SetHostAuthenticationRequest { request: None, name, required };
     let host = mdm_write!(caller, Hosts.set_authentication(request))?;
     let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));

@@ -189,12 +189,14 @@ fn any_device_draining_is(servers: &[SdsRow], name: &str, wanted: bool) -> bool 
 }
 
 fn device_draining_is(servers: &[SdsRow], id: &str, wanted: bool) -> bool {
-    let (id, mut devices) = (id.parse().ok(), servers.iter().flat_map(|row| &row.devices));
+    let id = id.parse().ok();
+    let mut devices = servers.iter().flat_map(|row| &row.devices);
     devices.any(|device| Some(device.id) == id && device.draining_since_ms.is_some() == wanted)
 }
 
 fn device_convertible_is(servers: &[SdsRow], id: &str, wanted: bool) -> bool {
-    let (id, mut devices) = (id.parse().ok(), servers.iter().flat_map(|row| &row.devices));
+    let id = id.parse().ok();
+    let mut devices = servers.iter().flat_map(|row| &row.devices);
     let in_data_dir = Some(MetadataLocation::DataDir);
     devices.any(|device| Some(device.id) == id && (device.metadata_location() == in_data_dir) == wanted)
 }
@@ -229,7 +231,8 @@ async fn pause_rebuilds(Call { caller, params, .. }: Call<'_>, paused: bool) -> 
 }
 
 async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (sds, protected) = (params.text("server")?, params.choice("protected", "yes", "no")?);
+    let sds = params.text("server")?;
+    let protected = params.choice("protected", "yes", "no")?;
     let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
     let reply = mdm_write!(caller, Topology.enter_maintenance(request))?;
     let mut text = match reply.entered {

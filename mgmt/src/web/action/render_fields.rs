@@ -23,7 +23,8 @@ pub(super) struct Form<'a> {
 
 impl Form<'_> {
     pub(super) fn markup(&self) -> Markup {
-        let (action, values) = (self.action, self.values());
+        let action = self.action;
+        let values = self.values();
         let is_visible =
             |field: &&Field| field.kind != FieldKind::Object && matches!(field.shown, Shown::Always | Shown::OnError);
         let at_fault = self.error.and_then(ActionError::field_name);
@@ -91,7 +92,8 @@ impl Form<'_> {
             FieldKind::Number => (Some("number"), value.or(field.is_required().then_some("0"))),
             _ => (None, value),
         };
-        let (invalid, described_by) = (is_invalid.then_some("true"), is_invalid.then_some("field-error"));
+        let invalid = is_invalid.then_some("true");
+        let described_by = is_invalid.then_some("field-error");
         let is_flag = field.kind == FieldKind::Flag;
         html! {
             label.flag[is_flag] {

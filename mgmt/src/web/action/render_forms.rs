@@ -60,7 +60,8 @@ pub(crate) async fn forms(location: FormLocation, name: &str, row: &[Cell], app:
 /// Renders an action's place on the page. It is there even while the action is not offered, so that forms.js can
 /// follow changes of state one form at a time.
 fn slot(form: &Form<'_>) -> Markup {
-    let (action, offer) = (form.action, &form.prefill.offer);
+    let action = form.action;
+    let offer = &form.prefill.offer;
     let is_blocked = matches!(offer, Offer::Blocked(_));
     html! {
         div.action-slot data-action=(action.path) {

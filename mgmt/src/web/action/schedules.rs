@@ -150,7 +150,8 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (schedule, volume) = (params.text("schedule")?, params.text("volume")?);
+    let schedule = params.text("schedule")?;
+    let volume = params.text("volume")?;
     let done = Done::new(format!("Volume {volume} is on schedule {schedule}."));
     let request = AssignScheduleRequest { request: None, volume, schedule };
     mdm_write!(caller, Snapshots.assign_schedule(request))
@@ -159,7 +160,8 @@ async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn unassign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, volume) = (params.text("schedule")?, params.text("volume")?);
+    let name = params.text("schedule")?;
+    let volume = params.text("volume")?;
     if !find_schedule(caller, &name).await?.volumes.values().any(|member| *member == volume) {
         return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")).at("volume"));
     }
@@ -174,7 +176,8 @@ async fn set_paused(call: Call<'_>, paused: bool) -> Result<Done, ActionError> {
 }
 
 async fn rename(call: Call<'_>) -> Result<Done, ActionError> {
-    let (old, new_name) = (call.params.text("schedule")?, Some(call.params.text("name")?));
+    let old = call.params.text("schedule")?;
+    let new_name = Some(call.params.text("name")?);
     let name = apply(call, ChangeScheduleRequest { new_name, ..Default::default() }).await?;
     let page = format!("{}/{}", List::Schedules.path(), percent_encode(&name));
     Ok(Done::new(format!("Schedule {old} was renamed to {name}.")).go_to(page))
@@ -212,7 +215,9 @@ async fn preview(caller: &Caller, request: &SetScheduleRequest) -> Result<Schedu
 /// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.
 fn request(name: &str, old: Schedule, params: &ActionParams) -> Result<SetScheduleRequest, ActionError> {
     let field = |name| Some(params.raw(name).trim()).filter(|text| !text.is_empty());
-    let (at, on, time_zone) = (field("at"), field("on"), field("time_zone"));
+    let at = field("at");
+    let on = field("on");
+    let time_zone = field("time_zone");
     let any_time = at == Some("any");
     let remove_calendar = any_time && old.calendar.is_some();
     let calendar = (!any_time && at.or(on).or(time_zone).is_some()).then(|| {

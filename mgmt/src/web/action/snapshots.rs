@@ -113,12 +113,14 @@ fn choose_among<'a>(snapshots: impl Iterator<Item = &'a Volume>) -> Prefill {
 
 /// A snapshot's own page offers that snapshot.
 async fn protectable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let (volume, snapshots) = (subject.volume().await?, subject.snapshots().await?);
+    let volume = subject.volume().await?;
+    let snapshots = subject.snapshots().await?;
     Ok(choose_among([volume].into_iter().chain(snapshots).filter(|it| it.frozen && it.snapshot_of != 0)))
 }
 
 async fn restorable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let (volume, snapshots) = (subject.volume().await?, subject.snapshots().await?);
+    let volume = subject.volume().await?;
+    let snapshots = subject.snapshots().await?;
     Ok(if volume.frozen || snapshots.is_empty() {
         Prefill::withheld()
     } else if safety_warnings::writers(volume).next().is_some() {
@@ -179,7 +181,8 @@ async fn clone(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
 }
 
 async fn protect(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (snapshot, for_ms) = (params.text("snapshot")?, params.duration_ms("protect_for")?);
+    let snapshot = params.text("snapshot")?;
+    let for_ms = params.duration_ms("protect_for")?;
     let done = Done::new(format!("Snapshot {snapshot} is protected for at least {}.", formatting::duration(for_ms)));
     mdm_write!(caller, Snapshots.protect(ProtectSnapshotRequest { request: None, snapshot, for_ms }))
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "protect_for"))?;

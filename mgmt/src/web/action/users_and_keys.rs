@@ -132,7 +132,9 @@ pub(super) async fn project(Call { caller, params, .. }: Call<'_>) -> Result<Str
 }
 
 async fn create_user(call @ Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, password, role) = (params.text("name")?, password(params)?, role(params)?.into());
+    let name = params.text("name")?;
+    let password = password(params)?;
+    let role = role(params)?.into();
     let request =
         CreateUserRequest { name: name.clone(), password, role, project: project(call).await?, request: None };
     mdm_write!(caller, Users.create_user(request))?;
@@ -170,7 +172,8 @@ async fn delete_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, Acti
 }
 
 async fn create_key(call @ Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, valid_ms) = (params.text("name")?, params.number::<u64>("days")?.saturating_mul(DAY_MS));
+    let name = params.text("name")?;
+    let valid_ms = params.number::<u64>("days")?.saturating_mul(DAY_MS);
     let request = CreateKeyRequest {
         name: name.clone(),
         role: role(params)?.into(),

@@ -111,7 +111,9 @@ async fn deletable(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 }
 
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, pool, size) = (params.text("name")?, params.text("pool")?, params.size::<VolumeSize>("size")?);
+    let name = params.text("name")?;
+    let pool = params.text("pool")?;
+    let size = params.size::<VolumeSize>("size")?;
     let labels = labels::parse(params, "labels", &['\n'])?;
     let request = CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
     let volume = mdm_write!(caller, Admin.create_volume(request))
@@ -125,7 +127,8 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn grow(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, size) = (params.text("volume")?, params.size::<NewSize>("size")?);
+    let name = params.text("volume")?;
+    let size = params.size::<NewSize>("size")?;
     let before = find_volume(caller, &name).await?.size_bytes;
     let size_bytes = size.resolve(before);
     let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
@@ -145,8 +148,10 @@ async fn shrink_risk(call: Call<'_>) -> Option<String> {
 }
 
 async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, size) = (params.text("volume")?, params.size::<VolumeSize>("size")?);
-    let (discard_data, before) = (params.flag("discard_data")?, find_volume(caller, &name).await?.size_bytes);
+    let name = params.text("volume")?;
+    let size = params.size::<VolumeSize>("size")?;
+    let discard_data = params.flag("discard_data")?;
+    let before = find_volume(caller, &name).await?.size_bytes;
     if size.bytes >= before {
         return Err(ActionError::field("size", format!("must be less than the present {}", exact_size(before))));
     }
@@ -164,7 +169,8 @@ async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn rename(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (old, new_name) = (params.text("volume")?, params.text("name")?);
+    let old = params.text("volume")?;
+    let new_name = params.text("name")?;
     let request = RenameRequest { request: None, name: old.clone(), new_name };
     let volume = mdm_write!(caller, Admin.rename_volume(request))
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "name"))?;

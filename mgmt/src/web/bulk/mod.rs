@@ -112,7 +112,8 @@ async fn respond(
     viewer: &Viewer,
     pairs: &[(String, String)],
 ) -> Result<(StatusCode, Markup), MdmError> {
-    let (names, form) = (selection::selected(pairs), ActionParams::from(pairs.to_vec()));
+    let names = selection::selected(pairs);
+    let form = ActionParams::from(pairs.to_vec());
     let refuse = |status, why: &str| Ok((status, pages::refusal(bulk, why)));
     if !viewer.is_csrf_valid(form.raw("csrf")) {
         return refuse(StatusCode::FORBIDDEN, &ActionError::Csrf.to_string());
@@ -198,7 +199,8 @@ async fn risk(bulk: &BulkAction, app: &App, viewer: &Viewer, step: &Step) -> Opt
 
 /// Runs the steps in turn; a failure does not stop the others.
 async fn perform(bulk: &BulkAction, app: &App, viewer: &Viewer, steps: &[Step]) -> Vec<Outcome> {
-    let (deadline, mut outcomes) = (Instant::now() + TIME_LIMIT, Vec::new());
+    let deadline = Instant::now() + TIME_LIMIT;
+    let mut outcomes = Vec::new();
     for step in steps {
         outcomes.push(match &step.params {
             Err(why) => Outcome::Skipped(why),

@@ -72,7 +72,8 @@ fn namespaces(volumes: &[Volume], reported: &Attachments, poll: &ClusterPoll) ->
             true => (AttachmentState::Active.into(), String::new()),
             false => (AttachmentState::Unspecified.into(), "no gateway does its IO".to_owned()),
         };
-        let (path, driver) = (hosts[&host].device_path(cluster, volume), AttachDriver::Nvme.into());
+        let path = hosts[&host].device_path(cluster, volume);
+        let driver = AttachDriver::Nvme.into();
         ((volume, host), Attachment { path, driver, state, reason, ..Attachment::default() })
     };
     let mapped = volumes.iter().flat_map(|volume| volume.mappings.iter().map(|mapping| (volume.id, mapping.sdc_id)));

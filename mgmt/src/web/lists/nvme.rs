@@ -16,7 +16,8 @@ use crate::login::Viewer;
 pub(crate) const ANY_NETWORK: &str = "any";
 
 pub(super) async fn table(list: List, viewer: &Viewer) -> Result<Table, MdmError> {
-    let (caller, all) = (&viewer.caller, ListRequest::default());
+    let caller = &viewer.caller;
+    let all = ListRequest::default();
     let rows = match list {
         List::Hosts => mdm_read!(caller, Hosts.list(all))?.hosts.into_iter().map(host).collect(),
         _ => mdm_read!(caller, Hosts.list_gateways(all))?.gateways.into_iter().map(gateway).collect(),

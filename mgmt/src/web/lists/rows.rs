@@ -195,7 +195,8 @@ rows! {
 
     pub(super) LIMIT_COLUMNS, fn limit_row(limit: &Limit) {
         let amount = if limit.name.starts_with("bytes") { Integer::Bytes } else { Integer::Number };
-        let (used, max) = (amount(limit.used), amount(limit.limit));
+        let used = amount(limit.used);
+        let max = amount(limit.limit);
         "name", "Resource": TEXT = &limit.name,
         "used", "Used": INTEGER = used,
         "limit", "Limit": INTEGER = max,

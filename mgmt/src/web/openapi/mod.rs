@@ -174,7 +174,8 @@ fn list_operation(collection: Collection) -> Value {
 }
 
 fn get_operation(collection: Collection) -> Value {
-    let (noun, content) = (collection.singular(), json_content(schemas::row(collection)));
+    let noun = collection.singular();
+    let content = json_content(schemas::row(collection));
     let mut get = operation(&format!("get{}", pascal_case(&noun)), &format!("One {noun}"), content);
     get["parameters"] = json!([{
         "name": "name", "in": "path", "required": true,

@@ -71,7 +71,8 @@ pub(crate) async fn perform(
         return layout::error_page(StatusCode::NOT_FOUND, "Unknown action", &path);
     };
     let mut given = ActionParams::from(pairs);
-    let (is_genuine, is_confirmed) = (viewer.is_csrf_valid(&given.take("csrf")), given.take(CONFIRMED) == "yes");
+    let is_genuine = viewer.is_csrf_valid(&given.take("csrf"));
+    let is_confirmed = given.take(CONFIRMED) == "yes";
     if is_genuine
         && !is_confirmed
         && let Some(risk) = risk(action, &app, &viewer, &given).await

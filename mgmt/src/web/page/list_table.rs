@@ -70,7 +70,8 @@ impl ListTable<'_> {
 
     /// Renders all of `rows`. With a `query`, the headings are links that sort.
     pub(crate) fn table(&self, rows: &[Vec<Cell>], query: Option<&Query>) -> Markup {
-        let (list, columns) = (self.list, self.list.columns());
+        let list = self.list;
+        let columns = self.list.columns();
         let mut shown = page_columns::in_list(list);
         shown.retain(|at| {
             let key = columns[*at].key;

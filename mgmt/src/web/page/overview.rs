@@ -87,7 +87,8 @@ pub(crate) fn list_picture(list: List, view: &ClusterView) -> Markup {
 
 /// Renders the Cluster or Rebuilds page from the last poll, for when no leader can provide its list.
 pub(crate) fn page_without_leader(list: List, app: &App, viewer: &Viewer) -> Response {
-    let (title, menu_path) = (list.title(), list.path());
+    let title = list.title();
+    let menu_path = list.path();
     let body = html! { h1 { (title) } (list_picture(list, &app.monitor.view())) };
     layout::page(app, viewer, Page { title, menu_path, body })
 }

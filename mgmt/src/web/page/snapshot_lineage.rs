@@ -91,7 +91,8 @@ mod tests {
         fn derive(&mut self, source: &str, name: &str) {
             let id = self.0.last().unwrap().id + 1;
             let source = self.0.iter_mut().find(|volume| volume.name == source).unwrap();
-            let (from, frozen) = (head(source), name.contains('@'));
+            let from = head(source);
+            let frozen = name.contains('@');
             if !source.frozen {
                 source.head_layer_id = Some(self.1.add_layer(from).unwrap().0);
             }

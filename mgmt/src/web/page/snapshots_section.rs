@@ -35,7 +35,8 @@ pub(crate) struct SnapshotTree {
 pub(crate) async fn render(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll) -> Result<SnapshotTree, MdmError> {
     let members = members(volume, viewer, poll).await?;
     let schedules = schedules(volume, viewer).await?;
-    let (plain, known) = (Tree::new(), poll.map.trees.get(&VtreeId(volume.vtree_id)));
+    let plain = Tree::new();
+    let known = poll.map.trees.get(&VtreeId(volume.vtree_id));
     let lineage = Lineage::new(&members, known.map_or(&plain, |tree| &*tree.layers));
     let rows = lineage.around(volume);
     let facts = html! {
@@ -60,7 +61,8 @@ pub(crate) async fn render(volume: &Volume, viewer: &Viewer, poll: &ClusterPoll)
                     @if has_menus { (RowMenu::heading()) }
                 } }
                 tbody { @for ((depth, member), menu) in rows.iter().zip(&menus) {
-                    @let (parent, is_own) = (lineage.parent(member), member.id == volume.id);
+                    @let parent = lineage.parent(member);
+                    @let is_own = member.id == volume.id;
                     tr aria-current=[is_own.then_some("true")] data-depth=(depth) {
                         td.name {
                             @for _ in 0..MAX_INDENT.min(*depth) { span.branch {} }
@@ -138,7 +140,8 @@ fn menu(member: &Volume, parent: Option<&Volume>, viewer: &Viewer) -> RowMenu {
         menu.add("volumes/snapshot", &member.name, None, viewer);
     }
     menu.add("volumes/clone", &member.name, None, viewer);
-    let (source, choice) = (parent.filter(|_| member.snapshot_of != 0), Some(("snapshot", member.name.as_str())));
+    let source = parent.filter(|_| member.snapshot_of != 0);
+    let choice = Some(("snapshot", member.name.as_str()));
     if let Some(source) = source.filter(|_| member.frozen) {
         menu.add("volumes/restore", &source.name, choice, viewer);
     }

@@ -152,7 +152,8 @@ fn device_tone(device: &Device, usage: &DeviceUsage) -> Tone {
 
 impl<'a> Server<'a> {
     fn new(row: &'a SdsRow, usage: &DeviceUsage) -> Option<Self> {
-        let (sds, state) = (row.sds.as_ref()?, server_state(row));
+        let sds = row.sds.as_ref()?;
+        let state = server_state(row);
         if state != "ACTIVE" {
             let problem = Some(formatting::state(state).to_owned());
             return Some(Self { row, sds, tone: Tone::from_state(state), problem });

@@ -91,13 +91,17 @@ impl HostClients {
 
     fn start(&self, identity: Identity) -> Arc<HostClient> {
         let engine = self.gateway.engine().for_host(identity, Arc::new(Routes::new(&self.tls)));
-        let (keeper, takeover, lost) = (Arc::<TokenKeeper>::default(), Takeover::default(), CancellationToken::new());
+        let keeper = Arc::<TokenKeeper>::default();
+        let takeover = Takeover::default();
+        let lost = CancellationToken::new();
         let volumes =
             Arc::new(MappedVolumes::new(engine, Arc::clone(&keeper), identity.sdc, self.gateway.keys().clone()));
         let tokens = LeaderTokens::for_host(self.mdm.clone(), identity, takeover.clone(), Arc::clone(&volumes));
         let client =
             Arc::new(HostClient { volumes: Arc::clone(&volumes), backends: RwLock::default(), lost: lost.clone() });
-        let (mut map, mut followed, handle) = (self.map.clone(), self.map.clone(), Arc::downgrade(&client));
+        let mut map = self.map.clone();
+        let mut followed = self.map.clone();
+        let handle = Arc::downgrade(&client);
         volumes.apply_map(followed.borrow_and_update().as_deref());
         let active = self.gateway.hosts().clone();
         active.add(&volumes);

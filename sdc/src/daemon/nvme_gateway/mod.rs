@@ -63,7 +63,8 @@ pub(super) async fn run(clients: HostClients, busy_poll: Duration, shutdown: Shu
 impl Gateway {
     /// Updates the assignment. Without the MDMs the last one stays, and so do the hosts' connections.
     async fn poll(&mut self) {
-        let (sdc, mut map) = (self.clients.gateway.client_id(), self.clients.map.clone());
+        let sdc = self.clients.gateway.client_id();
+        let mut map = self.clients.map.clone();
         let is_gateway = |map: &Option<Arc<ClusterMap>>| {
             map.as_ref().and_then(|map| map.sdcs.get(&sdc)?.nvme).is_some_and(|role| role.is_gateway)
         };
@@ -127,7 +128,8 @@ impl Gateway {
             let why = keys.unwrap(&volume.wrapped_key).err()?;
             Some((namespace.volume_id, format!("it cannot open volume {} for its hosts: {why}", volume.name)))
         });
-        (self.locked, self.keys_checked) = (locked.collect(), inputs);
+        self.locked = locked.collect();
+        self.keys_checked = inputs;
         if namespaces().any(|it| it.lacks_key != self.locked.contains_key(&it.volume_id)) {
             let namespaces = Arc::make_mut(&mut self.assignment).hosts.iter_mut().flat_map(|host| &mut host.namespaces);
             namespaces.for_each(|it| it.lacks_key = self.locked.contains_key(&it.volume_id));

@@ -97,8 +97,10 @@ pub(super) struct Owner {
 impl Owner {
     /// Identifies this registered SDC process as the writer of the cached cluster map and IO tokens.
     pub(super) fn new(state: &State, cluster: ClusterId, sdc: SdcId, process: ProcessId) -> Self {
-        let (lock, boot_id) = (state.lock_id(), boot_id());
-        let (generation, registration) = (state.generation(), state.registrations());
+        let lock = state.lock_id();
+        let boot_id = boot_id();
+        let generation = state.generation();
+        let registration = state.registrations();
         Self { cluster, generation, sdc: sdc.0, process, registration, lock, boot_id }
     }
 }
@@ -220,7 +222,8 @@ impl CacheWriter {
     /// for an MDM.
     pub(super) fn record_registration(&self, state: &State) {
         let mut owner = self.owner.lock().unwrap_or_else(PoisonError::into_inner);
-        (owner.generation, owner.registration) = (state.generation(), state.registrations());
+        owner.generation = state.generation();
+        owner.registration = state.registrations();
         drop(owner);
         self.changed.notify_one();
     }
@@ -230,7 +233,8 @@ impl CacheWriter {
         let asked_ms = requested_at.since_boot().as_millis() as u64;
         let mut tokens = self.tokens();
         for VolumeToken { volume, signed, key } in issued {
-            let (token, key) = (signed.clone(), *key.as_bytes());
+            let token = signed.clone();
+            let key = *key.as_bytes();
             tokens.insert(*volume, CachedToken { volume: volume.0, token, key, asked_ms, grace_s });
         }
         drop(tokens);
@@ -240,7 +244,8 @@ impl CacheWriter {
     /// Saves each change of the cluster map or the IO tokens until `shutdown`.
     pub(super) async fn run(self: Arc<Self>, mut watcher: Watcher, shutdown: Shutdown) {
         let work = async {
-            let (mut map, mut tokens) = (Vec::new(), Vec::new());
+            let mut map = Vec::new();
+            let mut tokens = Vec::new();
             loop {
                 let latest = watcher.borrow_and_update().clone();
                 (map, tokens) = {

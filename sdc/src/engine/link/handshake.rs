@@ -81,7 +81,8 @@ pub(super) async fn connect(
     let (server, address) = routes.address(greeting.device).ok_or(ConnectError::NoAddress(greeting.device))?;
     let mut stream = dial_data(&address, server, [greeting.sdc.get(), greeting.device.get()], routes.tls()).await?;
     let Greeting { cluster, sdc, process, device } = greeting;
-    let (oldest, newest) = (OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION);
+    let oldest = OLDEST_PROTOCOL_VERSION;
+    let newest = PROTOCOL_VERSION;
     let hello = Hello { oldest, newest, cluster, device, peer: Peer::Sdc { sdc, process } };
     let mut frame = Vec::with_capacity(128);
     encode_frame(FrameKind::Hello, 0, &hello, padding, &mut frame);

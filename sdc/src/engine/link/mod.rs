@@ -216,7 +216,8 @@ impl Link {
         routes: Arc<Routes>,
         shared: Shared,
     ) -> Self {
-        let (device, (submissions, receiver)) = (greeting.device, mpsc::channel(CHANNEL_CAPACITY));
+        let device = greeting.device;
+        let (submissions, receiver) = mpsc::channel(CHANNEL_CAPACITY);
         runtime.spawn(task::run(receiver, greeting, timeouts, routes, shared));
         Self { device, submissions }
     }

@@ -48,7 +48,8 @@ pub(super) async fn run(
     loop {
         let Some(first) = submissions.recv().await else { return };
         let mut parked = VecDeque::from([first]);
-        let (began, address) = (Instant::now(), routes.address(greeting.device));
+        let began = Instant::now();
+        let address = routes.address(greeting.device);
         let mut connecting = pin!(connect(greeting, &routes, 0));
         let connected = loop {
             let wait = tokio::time::timeout(timeouts.connect_timeout, &mut connecting);

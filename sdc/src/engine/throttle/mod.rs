@@ -217,7 +217,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_cancelled_request_consumes_no_budget() {
         let throttle = Throttle::new();
-        let (cancelled_lane, waiting_lane) = (throttle.open_lane(), throttle.open_lane());
+        let cancelled_lane = throttle.open_lane();
+        let waiting_lane = throttle.open_lane();
         throttle.set(Limits { iops: 10, bandwidth: 0 });
         passes(&throttle, waiting_lane, 5).await;
         for _ in 0..100 {

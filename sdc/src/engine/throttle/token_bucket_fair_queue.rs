@@ -75,7 +75,8 @@ impl Bucket {
             0 => Duration::ZERO,
             rate => self.free_at.saturating_sub(now).mul_f64(self.rate as f64 / rate as f64),
         };
-        (self.rate, self.free_at) = (rate, now.saturating_add(debt));
+        self.rate = rate;
+        self.free_at = now.saturating_add(debt);
     }
 }
 
@@ -232,7 +233,8 @@ mod tests {
     fn lanes_share_a_bandwidth_limit_equally_at_any_request_size() {
         let sizes: Vec<_> = (0..64).map(|lane| [4 * KIB, 64 * KIB, 1024 * KIB][lane % 3]).collect();
         let given = shares(&mut limited(0, 100 << 20), &sizes, &[1, 64, 8, 2], 200_000);
-        let (least, max) = (given.iter().min().unwrap(), given.iter().max().unwrap());
+        let least = given.iter().min().unwrap();
+        let max = given.iter().max().unwrap();
         assert!((*max as f64 / *least as f64) < 1.02, "{least} to {max}");
     }
 
@@ -314,7 +316,8 @@ mod tests {
             }
             prop_assert!(!passed.is_empty(), "the first request is always admitted");
             for (from, (began, _)) in passed.iter().enumerate() {
-                let (mut operations, mut bytes) = (0, 0);
+                let mut operations = 0;
+                let mut bytes = 0;
                 for (at, cost) in &passed[from..] {
                     // The totals checked against the QoS limits exclude the last request, which may be of any size.
                     let time = (*at - *began + BURST).as_secs_f64() + 1e-6;

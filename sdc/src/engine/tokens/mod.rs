@@ -322,10 +322,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tokens_are_renewed_after_15_s_and_failures_are_tried_again_soon() {
-        let (keeper, requested) = (Arc::new(TokenKeeper::default()), Arc::new(AtomicU32::new(0)));
+        let keeper = Arc::new(TokenKeeper::default());
+        let requested = Arc::new(AtomicU32::new(0));
         let auth = keeper.auth(VolumeId(1));
         let source = Source { failures: AtomicU32::new(3), requests: Arc::clone(&requested) };
-        let (running, shutdown) = (Arc::clone(&keeper), CancellationToken::new());
+        let running = Arc::clone(&keeper);
+        let shutdown = CancellationToken::new();
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         let start = Instant::now();
@@ -360,10 +362,13 @@ mod tests {
                 anyhow::bail!("this test requests no per-io tokens")
             }
         }
-        let (keeper, requested) = (Arc::new(TokenKeeper::default()), Arc::new(Mutex::default()));
-        let (bad, good) = (keeper.auth(VolumeId(1)), keeper.auth(VolumeId(2)));
-        let (running, shutdown, source) =
-            (Arc::clone(&keeper), CancellationToken::new(), Counting(Arc::clone(&requested)));
+        let keeper = Arc::new(TokenKeeper::default());
+        let requested = Arc::new(Mutex::default());
+        let bad = keeper.auth(VolumeId(1));
+        let good = keeper.auth(VolumeId(2));
+        let running = Arc::clone(&keeper);
+        let shutdown = CancellationToken::new();
+        let source = Counting(Arc::clone(&requested));
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { running.run(source, stop).await });
         good.request_newer(0).changed().await.unwrap();

@@ -145,8 +145,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn queued_requests_are_batched_and_each_gets_its_own_result() {
-        let (queue, batch_sizes) = (Arc::new(PerIoTokenQueue::default()), Arc::new(StdMutex::default()));
-        let (served, source) = (Arc::clone(&queue), SlowSource(Duration::from_secs(1), Arc::clone(&batch_sizes)));
+        let queue = Arc::new(PerIoTokenQueue::default());
+        let batch_sizes = Arc::new(StdMutex::default());
+        let served = Arc::clone(&queue);
+        let source = SlowSource(Duration::from_secs(1), Arc::clone(&batch_sizes));
         let serving = tokio::spawn(async move { served.serve(&source).await });
         let first = queue.token(plan(2));
         let given_up = tokio::time::timeout(Duration::from_millis(500), queue.token(plan(4)));
@@ -166,7 +168,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refused_requests_reach_the_mdm_at_most_every_50_ms() {
-        let (queue, batch_sizes) = (PerIoTokenQueue::default(), Arc::new(StdMutex::default()));
+        let queue = PerIoTokenQueue::default();
+        let batch_sizes = Arc::new(StdMutex::default());
         let source = SlowSource(Duration::from_millis(1), Arc::clone(&batch_sizes));
         let retrying = async { while queue.token(plan(1)).await.is_err() {} };
         let second = tokio::time::timeout(Duration::from_secs(1), async {

@@ -103,7 +103,8 @@ impl Schedule {
             if entry.issued.is_none() {
                 entry.backoff = Duration::ZERO;
             }
-            (entry.issued, entry.wanted) = (Some(now), false);
+            entry.issued = Some(now);
+            entry.wanted = false;
             entry.due = now + RENEW_AFTER - JITTER + (2 * JITTER).mul_f64(random);
         }
     }
@@ -111,7 +112,8 @@ impl Schedule {
     /// Records that the MDM issued no IO token for the volume, and schedules a retry with backoff.
     pub(super) fn record_missing(&mut self, volume: VolumeId, now: Instant, random: f64) {
         if let Some(entry) = self.entries.get_mut(&volume) {
-            (entry.issued, entry.wanted) = (None, true);
+            entry.issued = None;
+            entry.wanted = true;
             entry.due = now + entry.back_off(random);
         }
     }
@@ -127,7 +129,8 @@ mod tests {
 
     /// Returns a schedule with two volumes, and the instant at which both got their tokens.
     fn two_volumes() -> (Schedule, Instant) {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
         schedule.add(GOOD, start);
         schedule.add(BAD, start);
         assert_eq!(schedule.due(start), [GOOD, BAD]);
@@ -141,7 +144,8 @@ mod tests {
     fn a_refused_token_is_replaced_alone_and_at_once() {
         let (mut schedule, start) = two_volumes();
         let late = start + HEALTHY_AFTER;
-        let (mut refused, mut again) = (schedule, Vec::new());
+        let mut refused = schedule;
+        let mut again = Vec::new();
         refused.schedule_replacement(BAD, late, RANDOM);
         for _ in 0..100 {
             refused.schedule_replacement(BAD, late, RANDOM);
@@ -158,7 +162,8 @@ mod tests {
     fn repeated_refusals_back_off_without_affecting_other_volumes() {
         let (mut schedule, start) = two_volumes();
         let renewal = schedule.next_due().unwrap();
-        let (mut now, mut requests) = (start, 0);
+        let mut now = start;
+        let mut requests = 0;
         let mut longest = Duration::ZERO;
         while now < start + Duration::from_secs(120) {
             schedule.schedule_replacement(BAD, now, RANDOM);
@@ -180,7 +185,8 @@ mod tests {
         );
         assert!(longest <= MAX_BACKOFF);
         // Once a token has lasted `HEALTHY_AFTER`, a refusal triggers an immediate renewal again.
-        let (issued, later) = (schedule.entries[&BAD].issued.unwrap(), HEALTHY_AFTER);
+        let issued = schedule.entries[&BAD].issued.unwrap();
+        let later = HEALTHY_AFTER;
         schedule.schedule_replacement(BAD, issued + later, RANDOM);
         assert_eq!(schedule.entries[&BAD].due, issued + later);
     }
@@ -200,7 +206,8 @@ mod tests {
 
     #[test]
     fn the_longest_overdue_go_first() {
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
         for volume in 0..MAX_BATCH as u64 {
             schedule.add(VolumeId(volume + 10), start + Duration::from_millis(1));
         }

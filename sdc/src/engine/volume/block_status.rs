@@ -36,7 +36,8 @@ pub(super) async fn extents(
     let queries = page.parts.clone().into_iter().map(|part| query_part(volume, part, deadline));
     let answers = stream::iter(queries).buffered(MAX_CONCURRENT_QUERIES);
     pin_mut!(answers);
-    let (mut extents, mut is_late) = (PageExtents::new(&page, max), false);
+    let mut extents = PageExtents::new(&page, max);
+    let mut is_late = false;
     for part in page.parts {
         if extents.is_full() {
             break;

@@ -77,13 +77,15 @@ mod tests {
     #[test]
     fn a_large_write_and_its_remainder_are_bulk_and_what_follows_is_not() {
         let kib = [(0, 256), (256, 320), (9000, 4), (576, 64), (640, 4), (576, 4)];
-        let (writes, now) = (BulkWrites::default(), Instant::now());
+        let writes = BulkWrites::default();
+        let now = Instant::now();
         assert_eq!(kib.map(|write| is_bulk(&writes, write, now)), [false, true, false, true, false, false]);
     }
 
     #[test]
     fn no_remainder_follows_a_flush_or_a_pause() {
-        let (writes, now) = (BulkWrites::default(), Instant::now());
+        let writes = BulkWrites::default();
+        let now = Instant::now();
         let later = now + REMAINDER_WITHIN;
         assert!(is_bulk(&writes, (0, 320), now) && !is_bulk(&writes, (320, 4), later));
         assert!(is_bulk(&writes, (0, 320), now));

@@ -194,7 +194,8 @@ mod tests {
     const LAYOUT: Layout = Layout { pool: PoolId(1), pg_count: 4, vtree: VtreeId(9), layer: LayerId(0) };
 
     fn reply(pgs: &[u32], end: u64, chunks: &[u64]) -> CandidatesReply {
-        let (pgs, chunks) = (pgs.iter().copied().map(PgIndex), chunks.iter().copied().map(ChunkIndex));
+        let pgs = pgs.iter().copied().map(PgIndex);
+        let chunks = chunks.iter().copied().map(ChunkIndex);
         CandidatesReply { pg_count: 4, pgs: pgs.collect(), end: ChunkIndex(end), chunks: chunks.collect() }
     }
 

@@ -153,12 +153,14 @@ pub struct Volume {
 
 impl Volume {
     pub(super) fn new(engine: Arc<Engine>, spec: VolumeSpec, auth: Arc<VolumeAuth>) -> Self {
-        let (write_tracker, closed, statistics) =
-            (WriteTracker::default(), AtomicBool::new(false), Statistics::default());
+        let write_tracker = WriteTracker::default();
+        let closed = AtomicBool::new(false);
+        let statistics = Statistics::default();
         let bytes_waiting_for_space = AtomicUsize::new(0);
         let unflushed =
             Unflushed::new(if spec.writeback { engine.marks.load(spec.id) } else { Ok(VolatilityIds::new()) });
-        let (id, spec) = (spec.id, RwLock::new(Arc::new(spec)));
+        let id = spec.id;
+        let spec = RwLock::new(Arc::new(spec));
         Self {
             engine,
             id,
@@ -265,7 +267,8 @@ impl Volume {
                 Ok(Some(_)) if target_of(part.pg) != Some((epoch, device)) => Err(AttemptError::PrimaryMoved),
                 Ok(operation_token) => {
                     let operation = attempts.next(Target { vtree: part.chunk.vtree, pg: part.pg, device, epoch });
-                    let (auth, is_background) = (Arc::clone(&self.auth), self.is_background.load(Ordering::Relaxed));
+                    let auth = Arc::clone(&self.auth);
+                    let is_background = self.is_background.load(Ordering::Relaxed);
                     let request = Request { auth, part, epoch, operation, operation_token, is_background };
                     let outcome = self.engine.link(device).send(request).await;
                     attempts.record_outcome(&outcome);
@@ -335,7 +338,8 @@ impl Volume {
             Some(plan) if self.spec().per_io => plan,
             Some(_) | None => return Ok(None),
         };
-        let (from, to) = (part.range().offset, part.range().end());
+        let from = part.range().offset;
+        let to = part.range().end();
         let requested_at = tokio::time::Instant::now();
         let plan = Plan { volume: self.id, device, operation, rights, from, to };
         let token_result = tokio::time::timeout(backoff.time_left(), self.auth.operation_token(plan)).await;
@@ -536,7 +540,8 @@ impl<G: AdmissionControl> BlockBackend for VolumeBackend<G> {
 
     async fn write(&self, offset: ByteOffset, data: Bytes, durability: Durability) -> Result<(), IoError> {
         let range = ByteRange { offset, length: ByteCount(data.len() as u64) };
-        let (bulk, now) = (&self.volume.bulk_writes, std::time::Instant::now);
+        let bulk = &self.volume.bulk_writes;
+        let now = std::time::Instant::now;
         let outcome = self.write_parts(range, bulk.kind_of(range, now), data, durability, self.parts(range)).await;
         bulk.finished(range, now);
         outcome

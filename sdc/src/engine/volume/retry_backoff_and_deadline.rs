@@ -234,7 +234,8 @@ mod tests {
     async fn a_full_pool_is_waited_for_and_then_fails_with_no_space() {
         for (allowed, period, waits) in [(120, 60, 59..=60), (30, 60, 28..=30), (120, 0, 0..=0)] {
             let [allowed, period] = [allowed, period].map(Duration::from_secs);
-            let (mut backoff, began) = (Backoff::new(allowed), Instant::now());
+            let mut backoff = Backoff::new(allowed);
+            let began = Instant::now();
             let error = loop {
                 if let Err(error) = backoff.wait_for_space(period).await {
                     break error;

@@ -49,7 +49,8 @@ impl<G: AdmissionControl> VolumeBackend<G> {
                 if parts.is_empty() {
                     continue;
                 }
-                let (batch, allowed) = (range_lock.batch(parts.len()), allowed.saturating_sub(asked.elapsed()));
+                let batch = range_lock.batch(parts.len());
+                let allowed = allowed.saturating_sub(asked.elapsed());
                 let fua = durability == Durability::Stable;
                 let write = |(nth, part)| WritePart::new(&batch, nth, part, kind, fua, Bytes::new()).run(allowed);
                 let writes = stream::iter(parts.into_iter().enumerate().map(write));
@@ -71,7 +72,8 @@ async fn not_zeros(volume: &Volume, mut candidates: &[Part], asked: Instant, all
         let (parts, later) = candidates.split_at(count);
         candidates = later;
         queries.push(async move {
-            let (chunks, allowed) = ((first, parts[count - 1].chunk.index), allowed.saturating_sub(asked.elapsed()));
+            let chunks = (first, parts[count - 1].chunk.index);
+            let allowed = allowed.saturating_sub(asked.elapsed());
             let zeros = ZeroChunks::find(volume, chunks, parts, allowed).await;
             parts.iter().filter(|part| !zeros.contains(part.chunk.index)).copied().collect::<Vec<_>>()
         });

@@ -89,7 +89,8 @@ impl RangeLock {
         let volume = Arc::clone(&self.volume);
         let first = volume.write_tracker.reissue_ids(parts, &volume.engine.operations);
         volume.write_tracker.release_ids(self.first);
-        let (parts, was_deferred) = (AtomicUsize::new(parts), AtomicBool::new(false));
+        let parts = AtomicUsize::new(parts);
+        let was_deferred = AtomicBool::new(false);
         Arc::new(Self { volume, key: self.key, first, parts, was_deferred, whole: Some(Arc::clone(self)) })
     }
 
@@ -186,7 +187,9 @@ impl WritePart {
     pub(super) async fn run(mut self, allowed: Duration) -> Result<(), IoError> {
         let volume = Arc::clone(&self.range_lock.volume);
         let answer = volume.attempt(self.part, allowed, &mut self).await?;
-        let (chunk, fua, spec) = (self.part.chunk, self.write.fua, volume.spec());
+        let chunk = self.part.chunk;
+        let fua = self.write.fua;
+        let spec = volume.spec();
         match answer {
             // The volume has since been moved to another snapshot tree. The move made the write durable, so it needs no
             // flush.
@@ -271,7 +274,8 @@ async fn fence(
     Target { pg, device, epoch, .. }: Target,
     _own_operation: Option<DeferredPart>,
 ) {
-    let (volume, part) = (&range_lock.volume, Part { pg, ..part });
+    let volume = &range_lock.volume;
+    let part = Part { pg, ..part };
     info!(
         volume = volume.spec().name, pg = %part.pg, %device, %epoch,
         "a write with an unknown outcome was abandoned; fencing it so that it cannot execute later"

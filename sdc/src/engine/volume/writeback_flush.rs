@@ -297,7 +297,9 @@ impl Volume {
         let wanted = lock(&self.unflushed.wanted).clone();
         // Treat the PGs dropped from the record as gone from disk from here on, whether or not the file write succeeds.
         lock(&self.unflushed.marked).retain(|pg, volatility| wanted.get(pg) == Some(volatility));
-        let (marks, volume, volatility_ids) = (self.engine.marks.clone(), self.id, wanted.clone());
+        let marks = self.engine.marks.clone();
+        let volume = self.id;
+        let volatility_ids = wanted.clone();
         let saved = tokio::task::spawn_blocking(move || marks.save(volume, &volatility_ids)).await;
         saved
             .map_err(|_ended| IoError::ShuttingDown)?

@@ -240,7 +240,9 @@ impl Handshake {
             }
             Tls::Forced => {
                 reply(output, option::STARTTLS, rep::ACK, &[]);
-                (self.tls, self.mode, self.chosen) = (Tls::Started, Mode::Simple, None);
+                self.tls = Tls::Started;
+                self.mode = Mode::Simple;
+                self.chosen = None;
                 return Some(Event::StartTls);
             }
         }

@@ -96,7 +96,8 @@ fn replies(kind: u32, mut answer: &[u8]) -> Vec<(u32, Vec<u8>)> {
     let mut replies = Vec::new();
     while !answer.is_empty() {
         assert_eq!((answer.get_u64(), answer.get_u32()), (OPTION_REPLY_MAGIC, kind));
-        let (reply, length) = (answer.get_u32(), answer.get_u32() as usize);
+        let reply = answer.get_u32();
+        let length = answer.get_u32() as usize;
         replies.push((reply, answer[..length].to_vec()));
         answer.advance(length);
     }
@@ -405,7 +406,9 @@ fn unknown_information_requests_are_ignored() {
 
 #[test]
 fn the_advertised_sizes_keep_the_constraints_of_the_document() {
-    let (least, preferred, max) = (1_u32, PREFERRED_BLOCK_SIZE, MAXIMUM_PAYLOAD);
+    let least = 1_u32;
+    let preferred = PREFERRED_BLOCK_SIZE;
+    let max = MAXIMUM_PAYLOAD;
     assert!(least.is_power_of_two() && least <= 1 << 16);
     assert!(preferred.is_power_of_two() && preferred >= least.max(512));
     assert!(max >= 1 << 25 && max >= preferred);

@@ -132,7 +132,9 @@ pub fn parse(input: &mut BytesMut, export: &ExportInfo, agreed: NegotiatedOption
         check_magic(u32::from_be_bytes(*magic), agreed.mode)?;
     }
     let Some(mut bytes) = input.get(4..size) else { return Ok(Parsed::Incomplete(size)) };
-    let (flags, kind, cookie) = (bytes.get_u16(), bytes.get_u16(), Cookie(bytes.get_u64()));
+    let flags = bytes.get_u16();
+    let kind = bytes.get_u16();
+    let cookie = Cookie(bytes.get_u64());
     let offset = bytes.get_u64();
     let length = if agreed.mode == Mode::Extended { bytes.get_u64() } else { u64::from(bytes.get_u32()) };
     let header = Header { flags, kind, offset, length };

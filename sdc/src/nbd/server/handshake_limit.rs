@@ -42,7 +42,8 @@ impl Handshakes {
         {
             oldest.cancel();
         }
-        let (number, evicted) = (open.next, CancellationToken::new());
+        let number = open.next;
+        let evicted = CancellationToken::new();
         open.next += 1;
         open.queue.push_back((number, evicted.clone()));
         HandshakeSlot { all: self.clone(), number, evicted }
@@ -86,7 +87,8 @@ mod tests {
     #[test]
     fn a_handshake_over_the_limit_evicts_the_oldest() {
         let handshakes = Handshakes::new(2);
-        let (first, second) = (handshakes.enter(), handshakes.enter());
+        let first = handshakes.enter();
+        let second = handshakes.enter();
         second.leave();
         let third = handshakes.enter();
         assert!(!first.evicted().is_cancelled());

@@ -234,7 +234,8 @@ impl<E: Exports> NbdServer<E> {
             );
             return;
         }
-        let (handshake, slots) = (self.handshakes.enter(), Arc::clone(&self.slots));
+        let handshake = self.handshakes.enter();
+        let slots = Arc::clone(&self.slots);
         let evicted = handshake.evicted();
         let admit = move || {
             let slot = Arc::clone(&slots).try_acquire_owned().ok()?;

@@ -80,7 +80,8 @@ impl Exchange<'_> {
         let key = |bytes| hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let signed = self.signed(&self.challenge, self.sequence, "HostHost", [self.host_nqn, self.subsystem_nqn]);
         hmac::verify(&key(&self.secrets.host_key), &signed, response).map_err(|_| Failure::WrongSecret)?;
-        let (mut message, is_mutual) = (self.header(SUCCESS_1), reply[8] == 1);
+        let mut message = self.header(SUCCESS_1);
+        let is_mutual = reply[8] == 1;
         message[6] = HASH as u8;
         if is_mutual {
             check(challenge != self.challenge, Failure::Payload)?;
@@ -103,7 +104,8 @@ impl Exchange<'_> {
     }
 
     fn signed(&self, challenge: &[u8], sequence: u32, role: &str, [own, other]: [&str; 2]) -> Vec<u8> {
-        let (sequence, transaction) = (sequence.to_le_bytes(), self.transaction.to_le_bytes());
+        let sequence = sequence.to_le_bytes();
+        let transaction = self.transaction.to_le_bytes();
         [challenge, &sequence, &transaction, &[0], role.as_bytes(), own.as_bytes(), &[0], other.as_bytes()].concat()
     }
 

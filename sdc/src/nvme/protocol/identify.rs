@@ -38,7 +38,8 @@ pub(in crate::nvme) struct Identity<'a> {
 
 impl Identity<'_> {
     pub(in crate::nvme) fn identify(&self, command: &Command) -> Result<Vec<u8>, Status> {
-        let (id, mut data) = (command.namespace(), vec![0; LENGTH]);
+        let id = command.namespace();
+        let mut data = vec![0; LENGTH];
         let namespace = find(self.namespaces, id);
         match command.dword(10) as u8 {
             0x01 => self.controller(&mut data),

@@ -111,7 +111,9 @@ pub fn parse(input: &mut BytesMut, framing: Option<Framing>, expects_data: bool)
     let Some(&[kind, flags, header, data_offset, ..]) = input.first_chunk::<COMMON_HEADER>() else {
         return Ok(Parsed::Incomplete(COMMON_HEADER));
     };
-    let (header, data_offset, length) = (usize::from(header), usize::from(data_offset), u32_at(input, 4) as usize);
+    let header = usize::from(header);
+    let data_offset = usize::from(data_offset);
+    let length = u32_at(input, 4) as usize;
     let (framing, expected_header, max_data) = match (kind, framing) {
         (HOST_TERMINATION, _) => return Ok(Parsed::Pdu(Pdu::Termination)),
         (IC_REQUEST, None) => (Framing::default(), IC_LENGTH, 0),
@@ -225,10 +227,12 @@ impl Framing {
     /// Writes everything that precedes the `data` bytes of a PDU.
     fn put_header(self, output: &mut Output, [kind, mut flags]: [u8; 2], fields: [u8; 16], data: usize) {
         let mut end = SHORT_HEADER + digest_length(self.header_digest);
-        let (mut data_offset, mut length) = (0, end);
+        let mut data_offset = 0;
+        let mut length = end;
         if data > 0 {
             end = end.next_multiple_of(4 * (usize::from(self.alignment) + 1));
-            (data_offset, length) = (end as u8, end + data + digest_length(self.data_digest));
+            data_offset = end as u8;
+            length = end + data + digest_length(self.data_digest);
             flags |= if self.data_digest { HAS_DATA_DIGEST } else { 0 };
         }
         let mut header = [0; 128];

@@ -22,7 +22,8 @@ const SIZE: u64 = 4 << 20;
 /// # Panics
 /// If an operation leaves its namespace, an answer is too large, or the data passes as proof of the secret.
 pub fn check_command(entry: [u8; 64], data: &[u8]) {
-    let (command, capsule) = (Command(entry), Data { bytes: data.to_vec().into(), is_intact: true });
+    let command = Command(entry);
+    let capsule = Data { bytes: data.to_vec().into(), is_intact: true };
     let namespaces = &[HostNamespace { id: 1, volume_id: 7, size_bytes: SIZE, ..Default::default() }];
 
     let mut used = io_command::deallocated_ranges(data, SIZE).unwrap_or_default();
@@ -48,7 +49,8 @@ pub fn check_command(entry: [u8; 64], data: &[u8]) {
     assert!(Connect::parse(&command, &capsule).map_or(true, |connect| connect.entries > 0));
 
     // A fuzzer learns a fixed challenge's response from the comparison, so this one depends on the data.
-    let (secrets, sequence) = (&HostSecrets::default(), crc32c::crc32c(data).max(1));
+    let secrets = &HostSecrets::default();
+    let sequence = crc32c::crc32c(data).max(1);
     let mut exchange =
         Exchange { secrets, host_nqn: "h", subsystem_nqn: "s", challenge: [1; 32], sequence, transaction: 0 };
     assert!(exchange.verify(&[&[1, 2], data].concat()).is_err());

@@ -31,7 +31,8 @@ fn bytes(length: impl Into<proptest::collection::SizeRange>) -> impl Strategy<Va
 proptest! {
     #[test]
     fn a_capsule_is_parsed_however_it_is_split(framing in framings(), data in bytes(0..300), step in 1..200_usize) {
-        let (mut input, mut parsed) = (BytesMut::new(), Parsed::Incomplete(0));
+        let mut input = BytesMut::new();
+        let mut parsed = Parsed::Incomplete(0);
         for part in capsule(framing, [7; 64], &data).chunks(step) {
             prop_assert!(matches!(parsed, Parsed::Incomplete(_)));
             input.extend_from_slice(part);

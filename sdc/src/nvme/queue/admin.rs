@@ -72,7 +72,8 @@ pub(super) async fn run(
     subsystem_nqn: &str,
     keep_alive: Duration,
 ) -> Result<(), Error> {
-    let (mut hosts, mut notices) = (controller.host.clone(), controller.path.notices.subscribe());
+    let mut hosts = controller.host.clone();
+    let mut notices = controller.path.notices.subscribe();
     let mut gateways = target.gateways.subscribe();
     let mut queue = AdminQueue {
         target,
@@ -128,7 +129,8 @@ impl AdminQueue<'_> {
         }
         match command.opcode() {
             IDENTIFY => {
-                let (cluster, subsystem_nqn) = (self.target.clients.cluster(), self.subsystem_nqn);
+                let cluster = self.target.clients.cluster();
+                let subsystem_nqn = self.subsystem_nqn;
                 let identity = Identity {
                     cluster,
                     controller: self.controller.id,
@@ -198,7 +200,8 @@ impl AdminQueue<'_> {
     }
 
     fn log_page(&mut self, command: &Command) -> Result<Vec<u8>, Status> {
-        let (path, parameters) = (&self.controller.path, command.dword(10));
+        let path = &self.controller.path;
+        let parameters = command.dword(10);
         match (parameters as u8, self.subsystem_nqn == DISCOVERY_NQN) {
             (log_pages::DISCOVERY, true) => {
                 let nqn = self.host.identifiers().subsystem_nqn(self.target.clients.cluster(), self.host.id);
@@ -224,7 +227,8 @@ impl AdminQueue<'_> {
     }
 
     fn update_host(&mut self, host: Arc<GatewayHost>) {
-        let (old, new) = (&self.host.namespaces, &host.namespaces);
+        let old = &self.host.namespaces;
+        let new = &host.namespaces;
         for id in old.iter().chain(new).map(|namespace| namespace.id).filter(|id| find(old, *id) != find(new, *id)) {
             self.changed_namespaces.insert(id);
             if find(old, id).zip(find(new, id)).is_some_and(|(old, new)| old.lacks_key != new.lacks_key) {

@@ -53,7 +53,8 @@ pub(super) async fn run(target: &Target, wire: &mut Wire, peer: IpAddr) -> Resul
     let connect =
         Connect::parse(&command, &data).map_err(|status| refuse("", (status, 0, "malformed command".into())))?;
     let controller = admit(target, &connect, peer).map_err(|refusal| refuse(&connect.host_nqn, refusal))?;
-    let (host, is_discovery) = (controller.host(), connect.subsystem_nqn == DISCOVERY_NQN);
+    let host = controller.host();
+    let is_discovery = connect.subsystem_nqn == DISCOVERY_NQN;
     let secrets = match &host.secrets {
         _ if is_discovery || !host.requires_authentication => None,
         None => {
@@ -64,7 +65,9 @@ pub(super) async fn run(target: &Target, wire: &mut Wire, peer: IpAddr) -> Resul
         }
         Some(secrets) => Some(secrets),
     };
-    (wire.queue, wire.entries, wire.head) = (connect.queue, connect.entries, connect.has_flow_control.then_some(1));
+    wire.queue = connect.queue;
+    wire.entries = connect.entries;
+    wire.head = connect.has_flow_control.then_some(1);
     wire.complete(command.id(), Status::SUCCESS, u64::from(controller.id) | secrets.map_or(0, |_| AUTHENTICATE));
     if let Some(secrets) = secrets {
         authenticate(wire, &connect, secrets).await?;

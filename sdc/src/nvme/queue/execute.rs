@@ -66,7 +66,8 @@ impl OpenVolume {
 
     /// Waits for the mapping's limits, and only then for memory, so that throttled commands hold none. Cancel-safe.
     pub(super) async fn admit(&self, operation: Operation, buffers: &Buffers) -> Result<Option<Reservation>, Status> {
-        let (bytes, writes) = (operation.block_bytes(), matches!(operation, Operation::Write(_)));
+        let bytes = operation.block_bytes();
+        let writes = matches!(operation, Operation::Write(_));
         self.backend.admit(bytes as u64).await.map_err(|error| status_of(&self.client, self.id, &error))?;
         // Unmapping lifts the limits. The released writes must not transfer their data only to fail.
         if self.client.backend(self.id).is_none() {
@@ -76,7 +77,8 @@ impl OpenVolume {
     }
 
     pub(super) async fn run(&self, operation: Operation, data: Bytes) -> Result<Payload, Status> {
-        let (backend, nothing) = (&*self.backend, |()| Payload::default());
+        let backend = &*self.backend;
+        let nothing = |()| Payload::default();
         let outcome = match operation {
             Operation::Read(range) => backend.read(range).await,
             Operation::Write(range) => backend.write(range.offset, data, DURABILITY).await.map(nothing),

@@ -121,7 +121,8 @@ async fn advance(
 ) -> (Request, Option<Result<Payload, Status>>) {
     #[cfg(feature = "planted-bugs")]
     if let Some(data) = request.data.as_ref().filter(|_| crate::nvme::planted_bugs::has_no_fencing()) {
-        let (id, operation) = (request.volume, request.operation);
+        let id = request.volume;
+        let operation = request.operation;
         let attempt =
             || async move { OpenVolume::open(&controller.path, id).await?.run(operation, data.clone()).await };
         let outcome = Box::pin(crate::nvme::planted_bugs::retry_path_errors(attempt)).await;
@@ -221,7 +222,8 @@ impl IoQueue<'_> {
     /// Returns the request once it has all its data.
     fn receive(&mut self, header: DataHeader, data: Data) -> Result<Option<Request>, Violation> {
         let mut transfer = self.transfers.remove(&header.tag).ok_or(Violation::HeaderField(10))?;
-        let (length, end) = (transfer.request.operation.bytes_from_host(), transfer.received.len() + data.bytes.len());
+        let length = transfer.request.operation.bytes_from_host();
+        let end = transfer.received.len() + data.bytes.len();
         if header.command != transfer.request.id {
             return Err(Violation::HeaderField(8));
         }

@@ -140,7 +140,8 @@ impl Server {
             listed,
         });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, shutdown) = (listener.local_addr().unwrap(), CancellationToken::new());
+        let address = listener.local_addr().unwrap();
+        let shutdown = CancellationToken::new();
         let nbd = NbdServer::new(Arc::clone(&exports), limits);
         let task = tokio::spawn(nbd.clone().serve_tcp(listener, shutdown.clone()));
         Self { address, exports, nbd, shutdown, task }

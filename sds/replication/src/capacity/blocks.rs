@@ -200,7 +200,9 @@ impl<D: Clone> Primary<D> {
         if self.block_reservations.waiting.len() >= MAX_QUEUED {
             return cx.refuse(write.request, PgRejection::Busy);
         }
-        let (reservation, needed, spare) = (ReservationId::new(base.next_round().0), blocks(write.extent), write.spare);
+        let reservation = ReservationId::new(base.next_round().0);
+        let needed = blocks(write.extent);
+        let spare = write.spare;
         let mut missing = vec![base.own];
         base.reserve_blocks(cx, reservation, needed, spare);
         for secondary in &mut self.secondaries {
@@ -282,7 +284,8 @@ impl<D: Clone> Primary<D> {
         for (reservation, waiting) in
             self.block_reservations.waiting.iter().filter(|(_, waiting)| waiting.missing.contains(&member))
         {
-            let (blocks, spare) = (blocks(waiting.write.extent), waiting.write.spare);
+            let blocks = blocks(waiting.write.extent);
+            let spare = waiting.write.spare;
             base.send(cx, member, Body::ReserveBlocks { round, reservation: *reservation, blocks, spare });
         }
     }

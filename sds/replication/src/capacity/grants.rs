@@ -102,7 +102,8 @@ struct GrantRequest {
 impl<D: Clone> Primary<D> {
     /// Takes the space for a write from the grant, if that suffices. The write must then be ordered at once.
     pub(crate) fn draw_grant(&mut self, now: Time, write: &mut ClientWrite<D>) -> bool {
-        let (grant, cost) = (&mut self.grant, Space::of_write(write.head.layer, write.extent));
+        let grant = &mut self.grant;
+        let cost = Space::of_write(write.head.layer, write.extent);
         if write.head.is_upper_layer() {
             grant.wanted.blocks = GRANT_BLOCKS;
         } else {
@@ -111,7 +112,8 @@ impl<D: Clone> Primary<D> {
         if !grant.balance.covers(cost) {
             return false;
         }
-        (grant.balance, grant.used_at) = (grant.balance.minus(cost), Some(now));
+        grant.balance = grant.balance.minus(cost);
+        grant.used_at = Some(now);
         write.head.reservation = Some(ReservationId::GRANT);
         planted!(OverdrawGrant => return true);
         if let Some(request) = &mut grant.request {
@@ -139,7 +141,8 @@ impl<D: Clone> Primary<D> {
             base.hold_grant(cx, id, Space { chunks: 0, ..wanted });
         }
         self.grant.request = Some(GrantRequest { id, left: wanted, missing });
-        (self.grant.used_at, self.grant.any_requested) = (Some(cx.now), true);
+        self.grant.used_at = Some(cx.now);
+        self.grant.any_requested = true;
     }
 
     /// Handles the answer of a secondary or of the local store. A recall is a refusal that answers no request.
@@ -185,7 +188,8 @@ impl<D: Clone> Primary<D> {
     }
 
     fn request_grant(&self, base: &mut ReplicaState<D>, cx: &mut Cx<'_, D>, space: Space) -> Round {
-        let (id, after) = (base.next_round(), base.last);
+        let id = base.next_round();
+        let after = base.last;
         for secondary in &self.secondaries {
             base.send(cx, secondary.member, Body::HoldGrant { round: secondary.round, id, after, space });
         }

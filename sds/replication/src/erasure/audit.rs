@@ -79,12 +79,14 @@ impl Audit {
 
     pub(super) fn repeat_page(&mut self) {
         if let Some(pass) = &mut self.pass {
-            (pass.page, pass.retries) = (None, 0);
+            pass.page = None;
+            pass.retries = 0;
         }
     }
 
     pub(super) fn end_backoff(&mut self) {
-        (self.backoff, self.paused_until) = (Backoff::default(), None);
+        self.backoff = Backoff::default();
+        self.paused_until = None;
     }
 
     pub(super) fn on_tick(&mut self, now: Time) {
@@ -132,7 +134,8 @@ impl<D: Clone> Coder<D> {
 
     pub(super) fn start_page(&mut self, scope: &mut Scope<'_, '_, D>) {
         let mut pass = self.audit.pass.take().unwrap_or_else(|| self.start_pass());
-        let (id, mut awaited) = (scope.base.next_round(), Vec::new());
+        let id = scope.base.next_round();
+        let mut awaited = Vec::new();
         for holder in self.roster.holders.iter_mut().filter(|holder| holder.is_in_audit) {
             let Some(member) = holder.reachable else {
                 holder.leave_audit();
@@ -202,7 +205,8 @@ impl<D: Clone> Coder<D> {
         }
         // A holder usually refuses because its map is late. A holder that misses a page needs a whole new pass.
         if !page.silent.is_empty() && pass.retries < AUDIT_PAGE_RETRIES {
-            (pass.page, pass.retries) = (None, pass.retries + 1);
+            pass.page = None;
+            pass.retries += 1;
             pass.retry_at = Some(scope.cx.now.plus(HOLDER_RETRY));
             return;
         }
@@ -225,8 +229,10 @@ impl<D: Clone> Coder<D> {
         let Some(pass) = &mut self.audit.pass else { return };
         let Some(page) = pass.page.as_mut().filter(|page| page.id == id) else { return };
         page.compared_to = Some(end);
-        let (range, verifies) = (ChunkRange { from: pass.cursor, to: end }, pass.verifies);
-        let (sealing, mut lists) = (std::mem::take(&mut page.sealing), std::mem::take(&mut page.lists));
+        let range = ChunkRange { from: pass.cursor, to: end };
+        let verifies = pass.verifies;
+        let sealing = std::mem::take(&mut page.sealing);
+        let mut lists = std::mem::take(&mut page.lists);
         for (_, list) in &mut lists {
             list.stacks.retain(|stack| range.contains(stack.stack));
         }
@@ -238,9 +244,11 @@ impl<D: Clone> Coder<D> {
             row.in_use = of_chunk.map(|(_, listed)| Arc::clone(&listed.header)).collect();
             planted!(DamagedRowIsEmpty => row.in_use.clear());
         }
-        let (k, have_all_answered) = (self.roster.scheme.data_shards(), lists.len() == self.roster.holders.len());
+        let k = self.roster.scheme.data_shards();
+        let have_all_answered = lists.len() == self.roster.holders.len();
         // The chunk stacks that use a stripe of which fewer than k shards were seen, and their shard stacks.
-        let (mut weak, mut weak_stacks) = (BTreeSet::new(), BTreeSet::new());
+        let mut weak = BTreeSet::new();
+        let mut weak_stacks = BTreeSet::new();
         for row in &rows {
             // The holders' lists may predate a young stripe, so they cannot show that the stripe can spare a shard.
             if row.stripes_in_use().any(|header| is_young(header.id())) {
@@ -328,7 +336,9 @@ impl<D: Clone> Coder<D> {
         if !self.rebuilds.is_page_done() {
             return;
         }
-        (pass.cursor, pass.page, pass.retries) = (end, None, 0);
+        pass.cursor = end;
+        pass.page = None;
+        pass.retries = 0;
         let is_scrub = pass.verifies;
         for holder in self.roster.holders.iter_mut().filter(|holder| is_scrub && holder.is_in_audit) {
             holder.scrub.advance(end);

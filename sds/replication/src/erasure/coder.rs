@@ -167,7 +167,8 @@ impl<D: Clone> Coder<D> {
                 self.fetch_blocks(scope, (id, Reader::Read(request)), chunk, Layout::Read(extent), read);
             }
             CodedEvent::Merged(request, chunk, extent, read) if serves => {
-                let (id, reader) = (scope.base.next_round(), Reader::Merge(request, extent.whole_blocks()));
+                let id = scope.base.next_round();
+                let reader = Reader::Merge(request, extent.whole_blocks());
                 self.fetch_blocks(scope, (id, reader), chunk, Layout::Merge(extent), read);
             }
             CodedEvent::LayerRead { id, blocks, read } => self.on_layer_read(scope, id, blocks, read),

@@ -154,8 +154,11 @@ impl<D: Clone> Coder<D> {
         let Some(fetch) = self.fetches.get_mut(&id).filter(|fetch| matches!(fetch.stage, Stage::Fetching)) else {
             return;
         };
-        let (chunk, now, mut is_ready) = (fetch.chunk, scope.cx.now, true);
-        let (is_salvage, mut lost) = (fetch.is_salvage(), Vec::new());
+        let chunk = fetch.chunk;
+        let now = scope.cx.now;
+        let mut is_ready = true;
+        let is_salvage = fetch.is_salvage();
+        let mut lost = Vec::new();
         for (index, sources) in fetch.stripes.iter_mut().enumerate() {
             let key = StripeKey { chunk, id: sources.header.id() };
             let requests = match sources.step(&mut self.roster, now) {
@@ -193,7 +196,8 @@ impl<D: Clone> Coder<D> {
                 CodedEffect::Assemble { id, layout: *layout, local: local.clone(), stripes }
             }
             Goal::Shard(header, position) => {
-                let (header, pieces) = (Arc::clone(header), pieces.flatten().collect());
+                let header = Arc::clone(header);
+                let pieces = pieces.flatten().collect();
                 CodedEffect::RebuildShard { id, header, position: *position, pieces }
             }
             Goal::Parity(header) => CodedEffect::CheckParity(id, Arc::clone(header), pieces.flatten().collect()),
@@ -282,7 +286,8 @@ impl<D: Clone> Coder<D> {
     pub(super) fn on_row_for_fetch(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, row: &StripeRow) {
         let Some(fetch) = self.fetches.get_mut(&id) else { return };
         let Stage::Checking(stripe, result) = &fetch.stage else { return };
-        let (key, reader) = (StripeKey { chunk: fetch.chunk, id: *stripe }, fetch.reader);
+        let key = StripeKey { chunk: fetch.chunk, id: *stripe };
+        let reader = fetch.reader;
         let is_rebuild = matches!(reader, Reader::Rebuild | Reader::Scrub);
         // Only a stripe in use is rebuilt or lost (E8). With a damaged row, any may be in use, but none is known to be.
         let result = match result.clone() {

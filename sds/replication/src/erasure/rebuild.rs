@@ -55,7 +55,8 @@ enum Finding {
 
 impl Rebuild {
     fn new(chunk: ChunkId, header: &Arc<StripeHeader>, holder: &HolderState, is_for_audit: bool) -> Option<Self> {
-        let (header, position) = (Arc::clone(header), holder.config.position);
+        let header = Arc::clone(header);
+        let position = holder.config.position;
         Some(Self {
             chunk,
             header,
@@ -151,7 +152,8 @@ impl<D: Clone> Coder<D> {
             | ShardReply::Data(_)
             | ShardReply::Page(_) => return self.end_rebuild(id, HolderState::leave_audit),
         };
-        let (stripe, target) = ((rebuild.chunk, Arc::clone(&rebuild.header)), (rebuild.holder, rebuild.position));
+        let stripe = (rebuild.chunk, Arc::clone(&rebuild.header));
+        let target = (rebuild.holder, rebuild.position);
         let has_bad_sector = matches!(reply, ShardReply::Failed(ShardError::Unreadable));
         self.fetch_shard(scope, id, stripe, target, has_bad_sector);
     }

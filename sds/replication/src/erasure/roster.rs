@@ -100,7 +100,9 @@ impl HolderState {
     }
 
     pub(super) fn join_audit(&mut self) {
-        (self.is_in_audit, self.wants_audit, self.has_left_audit) = (true, false, false);
+        self.is_in_audit = true;
+        self.wants_audit = false;
+        self.has_left_audit = false;
         if self.standing == Standing::Unknown {
             self.standing = Standing::Auditing;
         }
@@ -113,7 +115,9 @@ impl HolderState {
 
     /// Leaves the running audit, which cannot tell anything of this holder any more.
     pub(super) fn leave_audit(&mut self) {
-        (self.is_in_audit, self.wants_audit, self.has_left_audit) = (false, true, true);
+        self.is_in_audit = false;
+        self.wants_audit = true;
+        self.has_left_audit = true;
         if self.standing == Standing::Auditing {
             self.start_over();
         }
@@ -143,7 +147,9 @@ impl HolderState {
     pub(super) fn end_audit(&mut self, last: Sequence) {
         self.is_in_audit = false;
         if self.standing == Standing::Auditing {
-            (self.standing, self.lacks_shard, self.is_full) = (Standing::Passed(last), false, false);
+            self.standing = Standing::Passed(last);
+            self.lacks_shard = false;
+            self.is_full = false;
             self.bad_shards.clear();
         }
     }
@@ -199,7 +205,8 @@ impl Roster {
             holder.follow(*config);
             let reachable = config.member.filter(|member| *member == base.own || base.is_connected(*member));
             if reachable != holder.reachable {
-                (holder.reachable, holder.changed_at) = (reachable, now);
+                holder.reachable = reachable;
+                holder.changed_at = now;
                 has_arrivals |= reachable.is_some();
             }
         }

@@ -125,9 +125,11 @@ impl<D: Clone> Coder<D> {
         let Some(tree) = tree.filter(|_| has_room && self.has_holders(scope, reason)) else {
             return scope.cx.refuse(request, PgRejection::Busy);
         };
-        let (id, deadline) = (scope.base.next_round(), scope.cx.now.plus(SEAL_TIMEOUT));
+        let id = scope.base.next_round();
+        let deadline = scope.cx.now.plus(SEAL_TIMEOUT);
         scope.emit(CodedEffect::ReadLayer(id, chunk, LiveLayer { layer, tree: Some(Arc::clone(&tree)) }));
-        let (origin, none) = (Origin::Layer(request, reason, tree), BlockBitmap::EMPTY);
+        let origin = Origin::Layer(request, reason, tree);
+        let none = BlockBitmap::EMPTY;
         self.seals.insert(
             id,
             Seal { chunk, layer, origin, deadline, blocks: none, overwritten: none, shards: None, salvage },
@@ -142,9 +144,13 @@ impl<D: Clone> Coder<D> {
                 return scope.primary.on_write(scope.base, scope.cx, write);
             }
         };
-        let (id, deadline) = (scope.base.next_round(), scope.cx.now.plus(WHOLE_CHUNK_TIMEOUT));
-        let (chunk, layer, blocks) = (write.chunk, write.head.layer, bitmap(write.extent));
-        let (origin, overwritten) = (Origin::WholeChunk(write), BlockBitmap::EMPTY);
+        let id = scope.base.next_round();
+        let deadline = scope.cx.now.plus(WHOLE_CHUNK_TIMEOUT);
+        let chunk = write.chunk;
+        let layer = write.head.layer;
+        let blocks = bitmap(write.extent);
+        let origin = Origin::WholeChunk(write);
+        let overwritten = BlockBitmap::EMPTY;
         self.seals
             .insert(id, Seal { chunk, layer, origin, deadline, blocks, overwritten, shards: None, salvage: None });
         self.encode(scope, id, data);
@@ -231,19 +237,23 @@ impl<D: Clone> Coder<D> {
     }
 
     pub(super) fn on_encoded(&mut self, scope: &mut Scope<'_, '_, D>, id: Round, stripe: Option<EncodedStripe<D>>) {
-        let (stripe_id, scheme) = (self.stripe_id(id), self.roster.scheme);
+        let stripe_id = self.stripe_id(id);
+        let scheme = self.roster.scheme;
         let Some(seal) = self.seals.get_mut(&id) else { return };
         let checked = stripe.and_then(|EncodedStripe { header, checksums, shards }| {
             let fits = (header.id(), header.scheme(), shards.len()) == (stripe_id, scheme, scheme.total_shards());
             Some((CodedBlocks::new(header, seal.blocks, checksums).filter(|_| fits)?, shards))
         });
         let Some((coded, shards)) = checked else { return self.end_seal(scope, id, PgRejection::Busy) };
-        let (chunk, may_use_reserve, mut awaited) = (seal.chunk, seal.is_for_space(), Vec::new());
+        let chunk = seal.chunk;
+        let may_use_reserve = seal.is_for_space();
+        let mut awaited = Vec::new();
         planted!(AnySealUsesReserve => let may_use_reserve = true);
         for holder in &self.roster.holders {
             let position = holder.config.position;
             let (Some(member), Some(data)) = (holder.reachable, shards.get(position.index())) else { continue };
-            let (header, data) = (Arc::clone(coded.header()), data.clone());
+            let header = Arc::clone(coded.header());
+            let data = data.clone();
             let put = ShardRequest::Put { chunk, header, position, data, may_use_reserve };
             self.calls.extend([scope.call(member, Purpose::Seal(id), put)]);
             awaited.push(member);
@@ -309,7 +319,8 @@ impl<D: Clone> Coder<D> {
     }
 
     fn verdict(&self, scope: &Scope<'_, '_, D>, seal: &Seal<D>) -> Verdict {
-        let (primary, base) = (&*scope.primary, &*scope.base);
+        let primary = &*scope.primary;
+        let base = &*scope.base;
         let is_tree_new =
             matches!(&seal.origin, Origin::Layer(_, _, tree) if base.trees.get(&seal.chunk.vtree) != Some(tree));
         planted!(SealAcrossTrees => let is_tree_new = false);
@@ -351,7 +362,8 @@ impl<D: Clone> Coder<D> {
         let left = self.seals.get(&id).and_then(|seal| seal.shards.as_ref()?.coded.without(seal.overwritten));
         let Some(coded) = left else { return self.end_seal(scope, id, PgRejection::Busy) };
         let Some(Seal { chunk, layer, origin, shards: Some(shards), .. }) = self.remove_seal(id) else { return };
-        let (extent, kind) = (coded.span(), WriteKind::Coded(Arc::new(coded)));
+        let extent = coded.span();
+        let kind = WriteKind::Coded(Arc::new(coded));
         let write = match origin {
             Origin::WholeChunk(write) => ClientWrite { kind, creates_chunk: false, ..write },
             Origin::Layer(request, ..) => ClientWrite {

@@ -160,8 +160,10 @@ mod tests {
 
     #[test]
     fn a_lease_counts_from_the_request_and_expires_before_the_granter_stops_waiting() {
-        let (a, b) = (member(1, 1), member(2, 1));
-        let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
+        let a = member(1, 1);
+        let b = member(2, 1);
+        let mut holder = Leases::new(a, at(0));
+        let mut granter = Leases::new(b, at(0));
         let request = holder.request(at(10_000), b);
         let grant =
             granter.grant(at(10_500), &request, vec![(PG, Epoch(5))]).expect("the request names this incarnation");
@@ -173,8 +175,10 @@ mod tests {
 
     #[test]
     fn a_grant_for_another_epoch_or_incarnation_is_invalid() {
-        let (a, b) = (member(1, 1), member(2, 1));
-        let (mut holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
+        let a = member(1, 1);
+        let b = member(2, 1);
+        let mut holder = Leases::new(a, at(0));
+        let mut granter = Leases::new(b, at(0));
         let grant = granter
             .grant(at(1), &holder.request(at(0), b), vec![(PG, Epoch(6))])
             .expect("the request names this incarnation");
@@ -189,8 +193,10 @@ mod tests {
 
     #[test]
     fn an_incarnation_that_requests_a_lease_after_being_proven_dead_is_waited_for() {
-        let (a, b) = (member(1, 3), member(2, 1));
-        let (holder, mut granter) = (Leases::new(a, at(0)), Leases::new(b, at(0)));
+        let a = member(1, 3);
+        let b = member(2, 1);
+        let holder = Leases::new(a, at(0));
+        let mut granter = Leases::new(b, at(0));
         assert!(granter.mark_dead(a.device, a.incarnation) && !granter.mark_dead(a.device, a.incarnation));
         assert!(granter.is_dead(a) && granter.is_dead(member(1, 2)) && !granter.is_dead(member(1, 4)));
         granter

@@ -185,7 +185,8 @@ impl<D: Clone> ChunkLocks<D> {
         let lock =
             self.chunks.get_mut(&chunk).filter(|lock| !lock.cancelled && lock.repaired == RepairResult::NotTried)?;
         let LockReason::Merging(write) = &lock.reason else { return None };
-        let (write, extent) = (write.clone(), write.extent);
+        let extent = write.extent;
+        let write = write.clone();
         lock.reason = LockReason::Repairing(Some(write));
         Some(extent)
     }
@@ -199,8 +200,10 @@ impl<D: Clone> ChunkLocks<D> {
         let lock = self.chunks.get_mut(&chunk)?;
         let LockReason::Repairing(Some(write)) = &lock.reason else { return None };
         let WriteKind::Data(data) = &write.kind else { return None };
-        let (write, data) = (write.clone(), data.clone());
-        (lock.reason, lock.repaired) = (LockReason::Merging(write.clone()), done(write.extent));
+        let write = write.clone();
+        let data = data.clone();
+        lock.reason = LockReason::Merging(write.clone());
+        lock.repaired = done(write.extent);
         self.merging.insert(write.request, chunk);
         Some((write, data))
     }

@@ -43,7 +43,8 @@ impl Membership {
     pub(crate) fn set_joiners(&mut self, joiners: Vec<Member>) {
         self.dropped.retain(|rest| joiners.contains(&rest.member));
         self.joiners = joiners;
-        (self.retry_at, self.backoff) = (Time(0), Backoff::default());
+        self.retry_at = Time(0);
+        self.backoff = Backoff::default();
     }
 
     /// Returns why the primary aborted the resync of an out-of-sync replica.

@@ -499,7 +499,8 @@ impl<D: Clone> Primary<D> {
         }
         match reconcile.lost_writes(base) {
             Some(member) if member == base.own => {
-                (base.behind, base.leaving) = (true, false);
+                base.behind = true;
+                base.leaving = false;
                 self.fail(base, cx);
             }
             Some(member) => self.membership.lost_writes(base, cx, member),

@@ -184,7 +184,8 @@ impl<D: Clone> Reconcile<D> {
                 if *round == peer.round && peer.stage == PeerStage::Collecting =>
             {
                 peer.awaiting_since = cx.now;
-                (peer.highest, peer.watermark) = (*highest, *watermark);
+                peer.highest = *highest;
+                peer.watermark = *watermark;
                 peer.versions.extend(entries.iter().map(|entry| (entry.chunk, entry.version)));
                 if !more {
                     peer.stage = PeerStage::Collected;

@@ -56,7 +56,9 @@ impl WriteStream {
             self.volatile_since.get_or_insert(cx.now);
         }
         self.sent_watermark = base.committed;
-        let (round, previous, committed) = (self.round, self.sent, base.committed);
+        let round = self.round;
+        let previous = self.sent;
+        let committed = base.committed;
         self.sent = sequence;
         base.send(cx, self.member, Body::Write { round, previous, committed, write: write.clone() });
     }

@@ -64,7 +64,10 @@ impl<D: Clone> Primary<D> {
         if write.merge
             && let WriteKind::Data(data) = &write.kind
         {
-            let (request, chunk, extent, data) = (write.request, write.chunk, write.extent, data.clone());
+            let request = write.request;
+            let chunk = write.chunk;
+            let extent = write.extent;
+            let data = data.clone();
             let view = write.head.view.clone();
             self.locks.lock(chunk, LockReason::Merging(write));
             return cx.emit(Effect::Merge { request, chunk, view, extent, data });
@@ -388,7 +391,8 @@ impl<D: Clone> Primary<D> {
         if !base.is_writeback() {
             return;
         }
-        let (secondaries, join) = (&self.secondaries, &self.resync);
+        let secondaries = &self.secondaries;
+        let join = &self.resync;
         let elsewhere = |sequence| {
             let joiner = join.as_ref().is_none_or(|join| join.stream.has_durable(sequence));
             planted!(FlushPrimaryOnly => return joiner);

@@ -129,7 +129,8 @@ impl ListComparison {
         if is_next && matches!(self.step, ComparisonStep::JoinerPage { .. }) {
             let entries = entries.iter().filter(|entry| range.contains(entry.chunk));
             self.joiner_versions.extend(entries.map(|entry| (entry.chunk, entry.version)));
-            (self.joiner_listed, self.joiner_watermark) = (range.to, watermark);
+            self.joiner_listed = range.to;
+            self.joiner_watermark = watermark;
             self.list_own(base, cx);
         }
     }

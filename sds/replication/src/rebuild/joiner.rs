@@ -16,7 +16,7 @@ use pflex_proto::layer_tree::LayerResolution;
 use crate::{
     effect::Effect,
     message::Body,
-    replica::clear_failure,
+    role::clear_failure,
     state::{Cx, ReplicaState},
     types::{
         ChunkDelta, ChunkRange, Digests, EffectTicket, OrderedWrite, ReservationId, Round, VersionPage, WriteKind,
@@ -89,7 +89,8 @@ impl<D: Clone> Joiner<D> {
             // (safety rule S4).
             _ if base.failed => base.send(cx, primary, cannot_apply(base)),
             Body::ListMore { round, from } if round == self.round => {
-                let (above, range) = (list_lower_bound(base.committed), ChunkRange::after(from));
+                let above = list_lower_bound(base.committed);
+                let range = ChunkRange::after(from);
                 cx.emit(Effect::ListVersions { round, above, range });
             }
             Body::DigestsRequest { round, chunk, tree, layers } if round == self.round => {
@@ -188,7 +189,8 @@ impl<D: Clone> Joiner<D> {
     ) {
         let Some(primary) = self.primary.filter(|_| round == self.round) else { return };
         base.list_damaged(&mut page);
-        let (watermark, VersionPage { range, entries, .. }) = (base.committed, page);
+        let watermark = base.committed;
+        let VersionPage { range, entries, .. } = page;
         base.send_when_durable(cx, primary, Body::VersionPage { round, watermark, range, entries });
     }
 

@@ -328,7 +328,8 @@ impl Resync {
         locks: &mut ChunkLocks<D>,
     ) {
         let ResyncStage::Syncing { needs, syncing, deferred } = &mut self.stage else { return };
-        let (member, round) = (self.stream.member, self.stream.round);
+        let member = self.stream.member;
+        let round = self.stream.round;
         while self.permits > 0
             && syncing.len() < SYNC_PARALLEL
             && let Some(chunk) = needs.iter().copied().find(|chunk| !locks.is_locked(*chunk))
@@ -456,7 +457,9 @@ impl Resync {
         {
             self.stage = ResyncStage::Ending;
             self.awaiting_since = Some(cx.now);
-            let (last, watermark, operations) = (base.last, base.committed, base.operations.snapshot());
+            let last = base.last;
+            let watermark = base.committed;
+            let operations = base.operations.snapshot();
             let round = self.stream.round;
             base.send(cx, self.stream.member, Body::JoinEnd { round, last, watermark, operations });
         }

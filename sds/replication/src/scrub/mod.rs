@@ -113,10 +113,12 @@ impl<D: Clone> Primary<D> {
         if holds_writes {
             self.locks.lock(chunk, LockReason::Scrubbing);
         }
-        let (round, tree) = (base.next_round(), base.tree_of(chunk));
+        let round = base.next_round();
+        let tree = base.tree_of(chunk);
         cx.emit(Effect::Verify { round, chunk, tree: tree.clone(), from: LayerId(0) });
         for secondary in &self.secondaries {
-            let (of, tree) = (secondary.round, tree.clone());
+            let of = secondary.round;
+            let tree = tree.clone();
             base.send(cx, secondary.member, Body::Verify { round: of, scrub: round, chunk, tree, from: LayerId(0) });
         }
         let others = self.secondaries.iter().map(|secondary| (secondary.member, None)).collect();
@@ -227,11 +229,13 @@ impl<D: Clone> Primary<D> {
         if !scrub.differing.is_empty() && base.tree_of(scrub.chunk) != scrub.tree {
             return self.end_scrub(base, cx, ScrubOutcome::Busy);
         }
-        (scrub.found.bad_on_secondaries, scrub.found.differing) = (scrub.bad.len(), scrub.differing.len());
+        scrub.found.bad_on_secondaries = scrub.bad.len();
+        scrub.found.differing = scrub.differing.len();
         if !scrub.differing.is_empty() && !scrub.confirmed {
             return self.end_scrub(base, cx, ScrubOutcome::Suspect);
         }
-        let (chunk, bad_here) = (scrub.chunk, !own.bad.is_empty());
+        let chunk = scrub.chunk;
+        let bad_here = !own.bad.is_empty();
         planted!(RepairUnverified => let bad_here = false);
         scrub.stage = ScrubStage::Repairing;
         self.release_writes(base, cx);
@@ -269,7 +273,8 @@ impl<D: Clone> Primary<D> {
             let outcome = ScrubOutcome::Checked(scrub.found);
             return self.end_scrub(base, cx, outcome);
         }
-        let (round, chunk) = (scrub.round, scrub.chunk);
+        let round = scrub.round;
+        let chunk = scrub.chunk;
         for LayerBlock { layer, block } in left.iter().copied() {
             let of = LiveLayer { layer, tree: scrub.tree.clone() };
             cx.emit(Effect::ReadBlocks { round, chunk, live_layer: of, extent: Extent::block(block) });
@@ -298,7 +303,9 @@ impl<D: Clone> Primary<D> {
         if let Some(data) = data.filter(|_| version == scrubbed) {
             for (member, _) in scrub.bad.iter().filter(|(_, bad)| *bad == block) {
                 if let Some(secondary) = self.secondaries.iter().find(|secondary| secondary.member == *member) {
-                    let (round, of, data) = (secondary.round, of.clone(), Some(data.clone()));
+                    let round = secondary.round;
+                    let of = of.clone();
+                    let data = Some(data.clone());
                     base.send(cx, *member, Body::Blocks { round, chunk, live_layer: of, extent, version, data });
                 }
             }

@@ -254,8 +254,8 @@ impl<D: Clone> Primary<D> {
                 let repaired = fetch.repaired;
                 return self.end_repair(base, cx, chunk, repaired);
             };
-            let (extent, live_layer) =
-                (Extent::block(block.block), LiveLayer { layer: block.layer, tree: fetch.tree.clone() });
+            let extent = Extent::block(block.block);
+            let live_layer = LiveLayer { layer: block.layer, tree: fetch.tree.clone() };
             let Some(member) = fetch.untried.pop() else {
                 fetch.blocks.pop_front();
                 fetch.untried = fetch.candidates.clone();
@@ -304,7 +304,8 @@ impl<D: Clone> Primary<D> {
         if let Some(data) = data.filter(|_| equal) {
             fetch.blocks.pop_front();
             fetch.untried = fetch.candidates.clone();
-            let (version, live_layer) = (fetch.version, LiveLayer { layer, tree: fetch.tree.clone() });
+            let version = fetch.version;
+            let live_layer = LiveLayer { layer, tree: fetch.tree.clone() };
             let ticket = base.ticket();
             cx.emit(Effect::Repair { ticket, chunk, live_layer, version, extent, data });
         }

@@ -56,7 +56,8 @@ fn a_secondary_asks_to_leave_until_it_is_removed() {
 
 #[test]
 fn a_secondary_does_not_reconcile_a_damaged_chunk() {
-    let (mut harness, round) = (Harness::secondary(), Round(2));
+    let mut harness = Harness::secondary();
+    let round = Round(2);
     harness.receive(member(2), Body::Collect { round });
     assert_eq!(damage(&mut harness, &[0]), [], "the primary has yet to compare the replicas");
     let out = harness.handle(Event::DigestsRead { round, chunk: chunk(0), digests: Digests::default() });
@@ -65,7 +66,8 @@ fn a_secondary_does_not_reconcile_a_damaged_chunk() {
 
 #[test]
 fn a_joiner_lists_damaged_chunks_as_unsynced_and_does_not_join_with_any() {
-    let (mut harness, round) = (Harness::secondary(), Round(5));
+    let mut harness = Harness::secondary();
+    let round = Round(5);
     let config = CoreConfig { primary: Some(DeviceId(2)), ..config(2, vec![member(2)]) };
     harness.handle(Event::Config { config, joiners: Vec::new() });
     harness.handle(Event::Durable { through: EffectTicket(1) });
@@ -90,7 +92,9 @@ fn a_joiner_lists_damaged_chunks_as_unsynced_and_does_not_join_with_any() {
 #[test]
 fn a_stack_that_was_reported_as_empty_is_marked_although_the_precopy_brings_no_block() {
     for (fills, is_marked) in [(&[][..], true), (&[1], false)] {
-        let (mut harness, round, chunk) = (Harness::secondary(), Round(5), chunk(0));
+        let mut harness = Harness::secondary();
+        let round = Round(5);
+        let chunk = chunk(0);
         let config = CoreConfig { primary: Some(DeviceId(2)), ..config(2, vec![member(2)]) };
         harness.handle(Event::Config { config, joiners: Vec::new() });
         let receive = |harness: &mut Harness, body| {

@@ -42,7 +42,8 @@ fn primary_with(holders: &[(u32, u8, bool)]) -> Harness {
 }
 
 fn header(counter: u64) -> Arc<StripeHeader> {
-    let (id, blocks) = (StripeId { epoch: 1, counter }, BlockBitmap::from_iter([0]));
+    let id = StripeId { epoch: 1, counter };
+    let blocks = BlockBitmap::from_iter([0]);
     Arc::new(StripeHeader::new(id, SCHEME, BlockSize::STANDARD, blocks, &[0; 3]).unwrap())
 }
 
@@ -90,7 +91,8 @@ fn a_holder_serves_only_the_primary_of_its_epoch_and_only_its_own_position() {
     let holders = [(2, 0, true), (3, 1, true), (1, 2, true)];
     harness.handle(coded(of_epoch(5), &holders));
     let ask = |harness: &mut Harness, from, to, epoch, position| {
-        let (header, position) = (header(1), ShardPosition::new(position));
+        let header = header(1);
+        let position = ShardPosition::new(position);
         let put = ShardRequest::Put { chunk: chunk(0), header, position, data: 7, may_use_reserve: false };
         let body = Body::Shard(Box::new(ShardMessage::Request(Round(9), put)));
         harness.handle(Event::Message(Message { from, to, pg: PgId::default(), epoch: Epoch(epoch), body }))
@@ -197,7 +199,8 @@ fn a_damaged_shard_stack_stays_beside_a_stripe_that_is_newer_than_the_lists() {
 #[test]
 fn a_replicated_pg_fails_a_read_of_coded_blocks() {
     let mut harness = Harness::primary(&[]);
-    let (request, chunk) = (RequestId(1), chunk(0));
+    let request = RequestId(1);
+    let chunk = chunk(0);
     harness.handle(Event::Read(ClientRead { request, epoch: Epoch(1), chunk, head: Head::default(), extent: BLOCK }));
     let out =
         harness.coded(CodedEvent::ReadDone(request, chunk, BLOCK, PartialRead { local: 0, coded: vec![one_block()] }));
@@ -222,7 +225,8 @@ fn a_joiner_refuses_a_coded_write_to_a_layer_that_it_may_have_merged() {
             body,
         }))
     };
-    let (round, none) = (Round(7), Sequence(0));
+    let round = Round(7);
+    let none = Sequence(0);
     receive(Body::JoinStart { round });
     let write = |layer| {
         let write = OrderedWrite {

@@ -38,9 +38,14 @@ impl Writer {
 
     fn write_waits(&mut self) -> bool {
         self.writes += 1;
-        let (chunk, head, late) = (chunk(self.writes), self.head.clone(), std::mem::take(&mut self.late));
+        let chunk = chunk(self.writes);
+        let head = self.head.clone();
+        let late = std::mem::take(&mut self.late);
         let out = self.harness.write(self.writes, |write| {
-            (write.chunk, write.head, write.extent, write.creates_chunk) = (chunk, head, Extent::CHUNK, true);
+            write.chunk = chunk;
+            write.head = head;
+            write.extent = Extent::CHUNK;
+            write.creates_chunk = true;
         });
         let waits = applied(&out).is_empty();
         self.answer(out);
@@ -152,7 +157,8 @@ fn a_grant_ends_with_its_link() {
 
 #[test]
 fn a_secondary_changes_its_grant_only_in_the_order_of_the_writes() {
-    let (mut secondary, round) = (Harness::secondary(), Round(1));
+    let mut secondary = Harness::secondary();
+    let round = Round(1);
     let hold = |id, after, space| Body::HoldGrant { round, id: Round(id), after: Sequence(after), space };
     let held = [Effect::HoldGrant { id: Round(5), space: FULL_GRANT }];
     assert_eq!(secondary.receive(member(2), hold(5, 0, FULL_GRANT)), held);

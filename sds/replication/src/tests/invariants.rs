@@ -13,7 +13,8 @@ fn a_wrong_state_stops_the_replica_at_its_next_event() {
 
 #[test]
 fn replies_about_writes_that_were_never_sent_break_no_invariant() {
-    let (round, through) = (Round((1 << 32) + 1), Sequence(u64::MAX));
+    let round = Round((1 << 32) + 1);
+    let through = Sequence(u64::MAX);
     for body in [Body::WriteAck { round, through }, Body::Durable { round, through }] {
         let mut harness = Harness::primary(&[2]);
         harness.write(1, |_| {});

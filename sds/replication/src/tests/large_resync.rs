@@ -27,7 +27,8 @@ impl LargeResync {
         let mut harness = Harness::primary(&[]);
         harness.handle(Event::PeerConnected(member(2)));
         let out = harness.handle(Event::Config { config: config(1, vec![member(1)]), joiners: vec![member(2)] });
-        let (own, theirs) = ((0..CHUNKS).map(chunk).collect(), theirs.map(chunk).collect());
+        let own = (0..CHUNKS).map(chunk).collect();
+        let theirs = theirs.map(chunk).collect();
         Self { harness, own, theirs, capacity, effects: out.into(), listed: 0, sent: 0, has_ended: false }
     }
 

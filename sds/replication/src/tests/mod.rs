@@ -98,7 +98,8 @@ impl Harness {
                 self.handle(Event::Listed { round, page: VersionPage::whole(Vec::new()) })
             }
             Effect::Send(Message { to, body: Body::Collect { round }, .. }) => {
-                let (highest, watermark) = (Sequence(0), Sequence(0));
+                let highest = Sequence(0);
+                let watermark = Sequence(0);
                 self.receive(to, Body::VersionList { round, highest, watermark, entries: Vec::new(), more: false })
             }
             Effect::Send(Message { to, body: Body::Open { round, .. }, .. }) => {
@@ -146,8 +147,12 @@ fn delta(data: u64) -> ChunkDelta<u64> {
 }
 
 fn config(epoch: u64, in_sync: Vec<Member>) -> CoreConfig {
-    let (pg, epoch, primary) = (PgId::default(), Epoch(epoch), Some(DeviceId(1)));
-    let (writeback, forced, needs_activation) = (false, false, false);
+    let pg = PgId::default();
+    let epoch = Epoch(epoch);
+    let primary = Some(DeviceId(1));
+    let writeback = false;
+    let forced = false;
+    let needs_activation = false;
     CoreConfig {
         pg,
         epoch,

@@ -40,8 +40,8 @@ fn each_write_reserves_on_every_replica_and_waits_for_no_other_write() {
     let (_, head) = volume();
     let mut harness = Harness::primary(&[2]);
     let needs_space = |write: &mut ClientWrite<u64>| (write.head, write.creates_chunk) = (head.clone(), true);
-    let (first, second) =
-        (reservation_requests(&harness.write(1, needs_space)), reservation_requests(&harness.write(2, needs_space)));
+    let first = reservation_requests(&harness.write(1, needs_space));
+    let second = reservation_requests(&harness.write(2, needs_space));
     let ([one], [two]) = (&first.0[..], &second.0[..]) else { panic!("expected one local request per write") };
     let ([(_, first)], [(round, second)]) = (&first.1[..], &second.1[..]) else {
         panic!("expected a request to the secondary")
@@ -229,7 +229,8 @@ fn a_joiner_that_loses_a_stack_during_its_copy_gets_all_layers_again() {
 #[test]
 fn a_replica_does_not_merge_layers_while_a_delta_may_be_in_flight() {
     let (tree, _) = volume();
-    let (round, chunk) = (Round(2), chunk(0));
+    let round = Round(2);
+    let chunk = chunk(0);
     let mut secondary = Harness::secondary();
     assert!(secondary.pg.may_merge(chunk));
     secondary.receive(member(2), Body::Collect { round });
@@ -272,7 +273,8 @@ fn assert_second_page_is_too_much([first, second]: [Vec<BlockRun<u64>>; 2]) {
     let [Body::Collect { round }] = sent_messages(&out)[..] else { panic!("{out:?}") };
     let version = |sequence| Some(Version { epoch: Epoch(1), sequence: Sequence(sequence) });
     let entry = |sequence| vec![ChunkEntry { chunk: chunk(0), version: version(sequence) }];
-    let (highest, watermark) = (Sequence(9), Sequence(0));
+    let highest = Sequence(9);
+    let watermark = Sequence(0);
     let out =
         harness.receive(member(2), Body::VersionList { round, highest, watermark, entries: entry(8), more: false });
     let Some(own) = out.iter().find_map(|effect| match effect {

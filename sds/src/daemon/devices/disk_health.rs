@@ -34,7 +34,8 @@ const SAVED_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) type Disks = BTreeMap<DeviceId, DiskInfo>;
 
 pub(crate) async fn run(server: Arc<Server>, disks: watch::Sender<Disks>) {
-    let (mut tasks, mut watched) = (JoinSet::new(), BTreeMap::<Member, AbortHandle>::new());
+    let mut tasks = JoinSet::new();
+    let mut watched = BTreeMap::<Member, AbortHandle>::new();
     loop {
         let devices = server.devices();
         // A device that was reopened may have another name.
@@ -54,11 +55,13 @@ pub(crate) async fn run(server: Arc<Server>, disks: watch::Sender<Disks>) {
 
 async fn watch_disk(id: DeviceId, path: PathBuf, disks: watch::Sender<Disks>) {
     let Ok(Some(disk)) = tokio::task::spawn_blocking(move || PhysicalDisk::behind(&path)).await else { return };
-    let (mut smartctl, mut asked) = (Smartctl::default(), None::<Instant>);
+    let mut smartctl = Smartctl::default();
+    let mut asked = None::<Instant>;
     let mut shown = Verdict::unknown("smartctl has not answered yet");
     loop {
         if let Some(saved) = smart::read_saved(Path::new(smart::SAVED_DIR), &disk) {
-            (shown, asked) = (latest(shown, saved), None);
+            shown = latest(shown, saved);
+            asked = None;
         } else if asked.is_none_or(|at| at.elapsed() >= smart::INTERVAL) {
             asked = Some(Instant::now());
             let output = smartctl.run(&disk).await;

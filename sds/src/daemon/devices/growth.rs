@@ -58,7 +58,8 @@ impl HotAdd<'_> {
         for entry in entries {
             let Some(limit) = entry.grow_to else { continue };
             let Some(row) = rows.iter_mut().find(|row| entry.is_registered_as(row)) else { continue };
-            let (device, devices) = (DeviceId(row.device_id), self.server.devices());
+            let device = DeviceId(row.device_id);
+            let devices = self.server.devices();
             let Some(open) = devices.iter().find(|open| open.own.device == device) else { continue };
             match grow(open, entry, limit).await {
                 Ok(bytes) if bytes > row.capacity_bytes => {
@@ -83,7 +84,8 @@ impl HotAdd<'_> {
 
 /// Returns the device's capacity in bytes.
 async fn grow(device: &DeviceHandle, entry: &DeviceFile, limit: u64) -> Result<u64, OpenError> {
-    let (entry, (done, grown)) = (entry.clone(), oneshot::channel());
+    let entry = entry.clone();
+    let (done, grown) = oneshot::channel();
     let growing = async {
         let extending = tokio::task::spawn_blocking(move || extend_file(&entry, limit));
         if let Err(error) = extending.await.expect("extending a file does not panic") {

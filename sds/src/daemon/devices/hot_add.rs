@@ -212,7 +212,9 @@ impl HotAdd<'_> {
             if entry.known.as_ref().is_some_and(|known| known.uuid == Some(uuid)) {
                 continue;
             }
-            let (disks, file, sds) = (KnownDisks::in_data_dir(&self.config.data_dir), entry.clone(), self.server.id);
+            let disks = KnownDisks::in_data_dir(&self.config.data_dir);
+            let file = entry.clone();
+            let sds = self.server.id;
             let remembering = tokio::task::spawn_blocking(move || disks.remember(&file, uuid, sds));
             match remembering.await.expect("writing a file does not panic") {
                 Ok(false) => {}
@@ -344,7 +346,9 @@ impl HotAdd<'_> {
             memory: Some(self.server.memory.budget_at_open(self.server.devices().len() + 1)),
             ..self.registration.introduce(self.identity).await?
         };
-        let (cluster, sds, wanted) = (context.cluster, context.sds, file.clone());
+        let cluster = context.cluster;
+        let sds = context.sds;
+        let wanted = file.clone();
         let database = self.database.clone();
         let opening = tokio::task::spawn_blocking(move || database.open_device(&wanted, &context));
         let opened_at = MonotonicTime::now();
@@ -355,7 +359,8 @@ impl HotAdd<'_> {
         let (id, registered) = self.registration.register_added_device(self.identity, &mut rows, &open).await?;
         self.rows = [failed, rows].concat();
         self.registered = registered;
-        let (file, opened_uuid) = (open.file.clone(), open.opened.superblock.uuid);
+        let file = open.file.clone();
+        let opened_uuid = open.opened.superblock.uuid;
         let path = file.path.clone();
         let common = DataThreadSettings {
             cluster,

@@ -43,7 +43,8 @@ impl Watchdog {
         let was_paused = now.since(self.last_check) >= MAX_CHECK_GAP;
         self.last_check = now;
         if was_paused || iterations != self.iterations {
-            (self.iterations, self.since) = (iterations, now);
+            self.iterations = iterations;
+            self.since = now;
         }
         let still = now.since(self.since);
         (still >= HANG_TIMEOUT).then_some(still)

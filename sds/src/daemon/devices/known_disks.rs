@@ -165,7 +165,8 @@ fn find(configured: &DeviceFile, record: &Record) -> Option<PathBuf> {
 
 /// Returns the disks that have the record's superblock. Each is read by a thread, so that a hung one holds up nothing.
 fn matching(disks: Vec<PathBuf>, record: &Record) -> Vec<PathBuf> {
-    let ((sender, results), deadline) = (mpsc::channel(), Instant::now() + READ_TIMEOUT);
+    let (sender, results) = mpsc::channel();
+    let deadline = Instant::now() + READ_TIMEOUT;
     for disk in disks {
         let sender = sender.clone();
         drop(thread::Builder::new().spawn(move || drop(sender.send((first_superblock(&disk), disk)))));

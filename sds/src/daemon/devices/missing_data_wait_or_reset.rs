@@ -74,7 +74,8 @@ impl RefusedDeviceWatch {
     /// Reports the refused devices to the MDM, and checks whether any can be opened or reinitialised.
     pub(crate) async fn poll(&mut self, server: &Server, config: &SdsConfig, refused: &[RefusedDevice]) -> PollResult {
         let files = fingerprints(config, refused).await;
-        let (changed, database_changed) = (files != self.files, files.first() != self.files.first());
+        let changed = files != self.files;
+        let database_changed = files.first() != self.files.first();
         let mut polled = PollResult { changed, database_changed, to_reinitialize: BTreeSet::new() };
         self.files = files;
         let may_reinitialize = MonotonicTime::now().since(self.since) >= REINITIALIZE_DELAY;

@@ -99,7 +99,8 @@ impl RefusedDevice {
             SdsError::Device { source: OpenError::File { source, .. }, .. }
                 if source.kind() == io::ErrorKind::PermissionDenied
         );
-        let (why, missing) = (describe(error), is_missing(error));
+        let why = describe(error);
+        let missing = is_missing(error);
         Self { file, why, incomplete, busy, missing, denied, needs_database, awaits_mdm, may_pass }
     }
 
@@ -231,7 +232,9 @@ pub(super) async fn open_all(
     let database = opening.await.expect("opening the database does not panic");
     let (silent, tried): (Vec<_>, Vec<_>) = config.devices.iter().partition(|file| context.silent.contains(&file.path));
     let open = |file: &&DeviceFile| {
-        let (file, database, context) = ((*file).clone(), database.clone(), context.clone());
+        let file = (*file).clone();
+        let database = database.clone();
+        let context = context.clone();
         tokio::task::spawn_blocking(move || database.open_device(&file, &context))
     };
     // A new server waits for its formats.
@@ -479,8 +482,8 @@ fn create_file_device(
     }
     let mut unfinished = device.path.as_os_str().to_owned();
     unfinished.push(".unfinished");
-    let (temporary, wanted) =
-        (FileConfig::default_layout(Path::new(&unfinished)), FileConfig::default_layout(&device.path));
+    let temporary = FileConfig::default_layout(Path::new(&unfinished));
+    let wanted = FileConfig::default_layout(&device.path);
     for path in [Some(&temporary.path), temporary.journal_path.as_ref()].into_iter().flatten() {
         remove_if_exists(path).map_err(file("remove the unfinished", path))?;
     }

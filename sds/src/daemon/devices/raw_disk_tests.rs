@@ -150,9 +150,10 @@ fn name_disks(dir: &Path, disks: &[&Disk]) {
 #[test]
 fn entries_follow_their_disks_and_format_no_other() {
     let [Some(one), Some(two), Some(blank)] = [(); 3].map(|()| Disk::new(DISK_BYTES, 512)) else { return };
-    let (dir, meta) = (one.dir.path(), &one.meta);
-    let (known, named) =
-        (KnownDisks::in_data_dir(dir), |name| DeviceFile { path: dir.join(name), ..one.entry.clone() });
+    let dir = one.dir.path();
+    let meta = &one.meta;
+    let known = KnownDisks::in_data_dir(dir);
+    let named = |name| DeviceFile { path: dir.join(name), ..one.entry.clone() };
     let entries = ["sda", "sdb"].map(named);
     name_disks(dir, &[&one, &two]);
     for entry in &entries {
@@ -269,7 +270,8 @@ fn a_missing_disk_is_refused_and_no_file_takes_its_place() {
 #[tokio::test]
 async fn a_server_without_any_device_reports_the_disk_that_may_still_appear() {
     let dir = tempfile::tempdir().unwrap();
-    let (foreign, late) = (device(dir.path()), DeviceFile { path: dir.path().join("late"), ..device(dir.path()) });
+    let foreign = device(dir.path());
+    let late = DeviceFile { path: dir.path().join("late"), ..device(dir.path()) };
     std::fs::write(&foreign.path, [7; 4096]).unwrap();
     std::os::unix::fs::symlink(dir.path().join("absent"), &late.path).unwrap();
     let error =
@@ -405,7 +407,8 @@ fn freed_space_is_discarded_and_not_overwritten() {
     };
     let allocated = || std::fs::metadata(disk.dir.path().join("image")).unwrap().blocks() * 512;
     let device = FileDevice::open(&FileConfig::default_layout(&disk.entry.path)).unwrap();
-    let ([written, discarded], before) = (bytes_written_and_discarded(), allocated());
+    let [written, discarded] = bytes_written_and_discarded();
+    let before = allocated();
     run(&device, Op::Discard { offset: 9 * MIB, length: MIB }).unwrap();
     assert_eq!(bytes_written_and_discarded(), [written, discarded + MIB]);
     assert!(allocated() < before);
@@ -423,7 +426,8 @@ fn a_raw_disk_grows_while_it_is_open_and_its_label_follows() {
         let unused =
             |store: &Store| growth::DiskSize::of(&disk.entry.path).unwrap().unused_by(store.superblock().geometry);
         let (mut store, _) = disk.open().unwrap();
-        let (units, sector) = (store.stats().units_total, u64::from(sector_bytes));
+        let units = store.stats().units_total;
+        let sector = u64::from(sector_bytes);
         assert_eq!(unused(&store), 0);
         resize(2 * DISK_BYTES);
         assert_eq!(unused(&store), DISK_BYTES);

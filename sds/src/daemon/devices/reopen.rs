@@ -55,7 +55,9 @@ impl Attempts {
     }
 
     const fn record(&mut self, now: MonotonicTime) {
-        (self.count, self.last, self.failed_at) = (self.count.saturating_add(1), Some(now), None);
+        self.count = self.count.saturating_add(1);
+        self.last = Some(now);
+        self.failed_at = None;
     }
 
     /// Returns the device on the disk at `path`, if that answers.
@@ -85,9 +87,11 @@ impl HotAdd<'_> {
         // A search reads every disk of the host.
         let searches = at_once || known_disks::has_new_disks(&entries);
         let located = if searches { super::locate(self.config, entries.clone()).await } else { entries.clone() };
-        let (mut moved, mut due) = (Vec::new(), Vec::new());
+        let mut moved = Vec::new();
+        let mut due = Vec::new();
         for (before, entry) in entries.into_iter().zip(located) {
-            let (failed, has_moved) = (self.failed_device(&before), entry.path != before.path);
+            let failed = self.failed_device(&before);
+            let has_moved = entry.path != before.path;
             let refusal = refused.iter().find(|device| device.file.is_same_entry(&before));
             let was_reopened = self.reopenings.0.contains_key(entry.configured_path());
             if refusal.is_some() && has_moved {
@@ -140,7 +144,8 @@ impl HotAdd<'_> {
     /// its failure may be that of the database which it shares with the others.
     fn failed_device(&self, entry: &DeviceFile) -> Option<(DeviceId, DeviceUuid)> {
         let row = self.rows.iter().find(|row| entry.is_registered_as(row) && self.has_failed(row))?;
-        let (id, devices) = (DeviceId(row.device_id), self.server.devices());
+        let id = DeviceId(row.device_id);
+        let devices = self.server.devices();
         devices.iter().find(|open| open.own.device == id)?.counters.metadata.catalog()?;
         Some((id, DeviceUuid::from_slice(&row.uuid).ok()?))
     }
@@ -160,7 +165,8 @@ mod tests {
 
     #[test]
     fn a_disk_that_keeps_failing_is_reopened_only_a_few_times() {
-        let (mut attempts, at) = (Attempts::default(), |second| MonotonicTime::from_start(Duration::from_secs(second)));
+        let mut attempts = Attempts::default();
+        let at = |second| MonotonicTime::from_start(Duration::from_secs(second));
         let mut reopened = |failing: std::ops::Range<u64>| {
             let attempt = |second: &u64| attempts.is_due(at(*second)).then(|| attempts.record(at(*second))).is_some();
             failing.filter(attempt).collect::<Vec<_>>()

@@ -149,7 +149,8 @@ async fn a_device_that_is_refused_does_not_keep_the_others_from_serving() {
 #[test]
 fn a_data_file_of_another_device_is_refused() {
     for (other_size, other_journal) in [(64 << 20, 0), (80 << 20, 0), (96 << 20, 32 << 20)] {
-        let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let here = tempfile::tempdir().unwrap();
+        let there = tempfile::tempdir().unwrap();
         let meta: Arc<dyn MetaStore> = MemoryMeta::new();
         let ours = device(here.path());
         let theirs = DeviceFile { size_bytes: other_size, journal_bytes: Some(other_journal), ..device(there.path()) };
@@ -167,7 +168,8 @@ async fn a_server_waits_for_its_only_disk_unless_it_is_new_or_may_be_running_twi
     let absent = DeviceFile { path: dir.path().join("by-id"), ..device(dir.path()) };
     std::os::unix::fs::symlink(dir.path().join("nothing"), &absent.path).unwrap();
     let mdm_records = [(DeviceUuid::from_bytes([3; 16]), MdmDeviceRecord::default())].into();
-    let (new, known) = (open_context(1), OpenContext { mdm_records, ..open_context(1) });
+    let new = open_context(1);
+    let known = OpenContext { mdm_records, ..open_context(1) };
     let alone = config(dir.path(), vec![absent.clone()]);
     assert!(open_all(&alone, &new, false).await.is_err_and(|error| is_missing(&error)));
     let waiting = open_all(&alone, &known, false).await.unwrap();
@@ -206,7 +208,8 @@ fn sectors_and_pages_over_4_kib_are_refused() {
 #[test]
 fn a_file_that_has_shrunk_is_refused_with_the_size_that_it_needs() {
     let dir = tempfile::tempdir().unwrap();
-    let (device, meta): (_, Arc<dyn MetaStore>) = (device(dir.path()), MemoryMeta::new());
+    let device = device(dir.path());
+    let meta: Arc<dyn MetaStore> = MemoryMeta::new();
     drop(open(&device, &meta).unwrap());
     let file = File::options().write(true).open(&device.path).unwrap();
     let length = file.metadata().unwrap().len();

@@ -70,7 +70,8 @@ pub(super) struct Attester(pub(super) Arc<Server>);
 #[tonic::async_trait]
 impl WitnessService for Attester {
     async fn attest(&self, request: Request<AttestRequest>) -> Result<Response<pb::Attestation>, Status> {
-        let (AttestRequest { cluster_id, sds_id }, server) = (request.into_inner(), &self.0);
+        let AttestRequest { cluster_id, sds_id } = request.into_inner();
+        let server = &self.0;
         // Without certificates, only this shows that the address has not passed to another server.
         if sds_id != server.id.0 || cluster_id != server.grace.cluster.as_bytes() {
             return Err(grpc_error_status::status(Reason::NotFound, "another server has this address"));
@@ -84,8 +85,10 @@ impl WitnessService for Attester {
 
 /// Asks the other servers while no leader answers, and passes the permit to the data threads, until the task is aborted.
 pub(super) async fn run(server: Arc<Server>, map: Watcher) {
-    let (mut channels, mut requests) = (BTreeMap::new(), FuturesUnordered::new());
-    let (mut rounds, mut logged) = (tokio::time::interval(ROUND), None);
+    let mut channels = BTreeMap::new();
+    let mut requests = FuturesUnordered::new();
+    let mut rounds = tokio::time::interval(ROUND);
+    let mut logged = None;
     rounds.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {

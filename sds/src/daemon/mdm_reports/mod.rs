@@ -162,7 +162,8 @@ async fn propose_all(server: Arc<Server>, mut queue: mpsc::Receiver<ProposalRequ
 /// activation (S11) or the new configuration, because the map may be seconds late on a bad network. Older MDMs do not
 /// return the configuration; then the map delivers it.
 fn deliver_decision(server: &Server, device: DeviceId, proposal: &Proposal, result: &PgProposalResult) {
-    let (pg, expected_epoch) = (proposal.pg, proposal.expected_epoch);
+    let pg = proposal.pg;
+    let expected_epoch = proposal.expected_epoch;
     if result.accepted {
         match proposal.reason {
             ProposalReason::Activation => {

@@ -49,9 +49,12 @@ fn locate(cgroups: &str, mounts: &str) -> Option<Cgroup> {
     // container's own cgroup as its root.
     mounts.lines().find_map(|line| {
         let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
-        let (root, mount) = (mount.nth(3)?, mount.next()?);
-        let (kind, options) = (file_system.next()?, file_system.nth(1)?);
+        let mut mount = mount.split(' ');
+        let mut file_system = file_system.split(' ');
+        let root = mount.nth(3)?;
+        let mount = mount.next()?;
+        let kind = file_system.next()?;
+        let options = file_system.nth(1)?;
         let is_wanted = if v1.is_some() { kind == "cgroup" && has_memory(options) } else { kind == "cgroup2" };
         let path = Path::new(path).strip_prefix(root).ok().filter(|_| is_wanted)?;
         Some(Cgroup { mount: mount.into(), path: path.into(), limit_files })
@@ -75,7 +78,8 @@ mod tests {
     #[test]
     fn v2_limits_of_the_cgroup_and_its_ancestors_are_found() {
         let unit = |files: &[(&str, &str)]| limits("0::/a.slice/b.service", V2, files);
-        let (max, high) = ("/cg/a.slice/b.service/memory.max", "/cg/a.slice/b.service/memory.high");
+        let max = "/cg/a.slice/b.service/memory.max";
+        let high = "/cg/a.slice/b.service/memory.high";
         assert_eq!(unit(&[(max, "max"), (high, "max")]), (None, None));
         assert_eq!(unit(&[(max, "900"), (high, "700")]), (Some(700), Some(700)));
         assert_eq!(unit(&[(max, "900"), ("/cg/a.slice/memory.max", "500")]), (Some(900), Some(500)));

@@ -65,7 +65,8 @@ impl MemoryLimit {
 
 /// Sends each data thread its share of the memory limit whenever that changes, until the task is aborted.
 pub(super) async fn redistribute(server: Arc<Server>) {
-    let (mut sent, mut was_short) = (HashMap::new(), false);
+    let mut sent = HashMap::new();
+    let mut was_short = false;
     loop {
         tokio::time::sleep(REDISTRIBUTE_INTERVAL).await;
         let devices = server.devices();

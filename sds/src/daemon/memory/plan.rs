@@ -53,7 +53,8 @@ pub(crate) struct MemoryPlan {
 
 impl MemoryLimit {
     pub(super) fn plan(&self, devices: &[DeviceLoad]) -> MemoryPlan {
-        let (minimum, indexes) = (minimum_bytes(devices.len()), devices.iter().map(|device| device.index_bytes).sum());
+        let minimum = minimum_bytes(devices.len());
+        let indexes = devices.iter().map(|device| device.index_bytes).sum();
         let (limit, source) = self.choose(minimum, indexes);
         let needed = minimum + indexes;
         // Half of the rest is divided equally, because the need for journaled blocks does not grow with a device. The
@@ -135,7 +136,8 @@ mod tests {
             let devices: Vec<_> = devices.into_iter().map(|(capacity, index)| device(capacity, index)).collect();
             let plan = MemoryLimit { configured: Some(limit), ..MemoryLimit::default() }.plan(&devices);
             let fixed: u64 = devices.iter().map(|device| BUFFER_BYTES + device.index_bytes).sum();
-            let (total, allowed) = (BASE_BYTES + fixed + plan.shares.iter().sum::<u64>(), limit.max(plan.needed));
+            let total = BASE_BYTES + fixed + plan.shares.iter().sum::<u64>();
+            let allowed = limit.max(plan.needed);
             prop_assert!(total <= allowed && allowed - total <= 65 * MIB);
             prop_assert!(plan.shares.iter().all(|share| *share >= MIN_SHARE_BYTES));
         }

@@ -80,7 +80,8 @@ impl Reporter<'_> {
 
 /// Splits the snapshot layer trees (layer rule L13) into parts that each fit into a message to the MDM.
 fn split_into_parts(trees: &[KnownTree]) -> Vec<Vec<KnownTree>> {
-    let (mut parts, mut budget): (Vec<Vec<KnownTree>>, usize) = (Vec::new(), 0);
+    let mut parts: Vec<Vec<KnownTree>> = Vec::new();
+    let mut budget: usize = 0;
     for tree in trees {
         let bytes = prost::Message::encoded_len(tree);
         match parts.last_mut() {

@@ -65,7 +65,8 @@ impl StoreWriter<'_> {
         {
             self.merger.merge_before_write(self.store, self.pgs, write.chunk);
         }
-        let (volatility, version) = (self.pgs.volatility(pg), write.version);
+        let volatility = self.pgs.volatility(pg);
+        let version = write.version;
         let span = JournalSpans::begin(write.trace);
         let chunk = ChunkId { layer: write.layer, ..write.chunk };
         let origin = store::Origin {
@@ -75,7 +76,8 @@ impl StoreWriter<'_> {
         };
         let lane = if serving { Lane::Client } else { Lane::Replication };
         if let WriteKind::Coded(coded) = &write.kind {
-            let (coded, origin) = (to_store_coded(coded), (write.client != ClientKey::SEALER).then_some(origin));
+            let coded = to_store_coded(coded);
+            let origin = (write.client != ClientKey::SEALER).then_some(origin);
             let change = store::CodedWrite { pg, chunk, version, coded, origin, watermark, volatility, lane };
             self.submit(pg, ticket, |store| store.apply_coded(change));
         } else {

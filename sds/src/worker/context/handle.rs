@@ -406,7 +406,8 @@ mod tests {
 
     #[test]
     fn a_hung_read_of_a_chunk_row_is_reported_as_waiting_then_as_failed() {
-        let (counters, now) = (DeviceCounters::default(), MonotonicTime::now());
+        let counters = DeviceCounters::default();
+        let now = MonotonicTime::now();
         let state_after = |ms| {
             counters.set_held_frames(1, Duration::from_millis(ms));
             (counters.is_io_waiting(now), counters.failure_reason(now).is_some())
@@ -440,7 +441,8 @@ mod stuck_tests {
         let (_commands, commands) = mpsc::channel(1);
         let counters = Arc::new(DeviceCounters::default());
         let mut worker = Worker::new(config, Arc::clone(&counters), commands);
-        let (pg, own) = (PgId::default(), worker.env.own);
+        let pg = PgId::default();
+        let own = worker.env.own;
         worker.pgs.get_or_create(worker.links.connected(), pg);
         let config = |others: &[Member]| CoreConfig {
             pg,

@@ -39,7 +39,8 @@ impl MetadataStatus {
     pub(crate) fn report(&self) -> DeviceMetadata {
         let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if report.location() == pb::MetadataLocation::Device && self.lacks_catalog.load(Ordering::Relaxed) {
-            (report.location, report.percent) = (pb::MetadataLocation::Converting.into(), 99);
+            report.location = pb::MetadataLocation::Converting.into();
+            report.percent = 99;
         }
         report
     }

@@ -57,7 +57,8 @@ impl DiskReader<'_> {
             return;
         };
         let remaining_layers = sums.iter().rev().map(|sums| sums.layer).collect();
-        let (bad, by_block) = (Vec::new(), false);
+        let bad = Vec::new();
+        let by_block = false;
         self.search_next(Box::new(BadBlockSearch {
             pg,
             round,
@@ -77,7 +78,8 @@ impl DiskReader<'_> {
             let BadBlockSearch { pg, round, chunk, bad, version, .. } = *search;
             return self.pgs.push(pg, Event::UnreadableFound { round, chunk, version, blocks: bad });
         };
-        let (view, range) = (search.tree.layer_view(layer), search.range);
+        let view = search.tree.layer_view(layer);
+        let range = search.range;
         let one = |block| BlockRange::new(block, 1);
         let parts = if search.by_block { range.blocks().filter_map(one).collect() } else { vec![range] };
         // The audit verifies coded blocks.
@@ -179,7 +181,8 @@ pub(crate) fn delta_to_changes(
     delta: ChunkDelta<Payload>,
 ) -> Option<(Vec<LayerRun>, Vec<CodedRun>)> {
     let present = store.layers_of(stack).ok()?;
-    let (mut changes, mut coded) = (Vec::with_capacity(delta.runs.len()), Vec::new());
+    let mut changes = Vec::with_capacity(delta.runs.len());
+    let mut coded = Vec::new();
     for BlockRun { layer, first_block, blocks, content } in delta.runs {
         let blocks = BlockRange::new(first_block, blocks)?;
         match content {

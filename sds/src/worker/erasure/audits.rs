@@ -99,7 +99,8 @@ impl AuditPacer {
 
     /// Notes what a core wants after an event.
     pub(crate) fn set_demand(&mut self, pg: PgId, core: &Pg<Payload>, scheme: Scheme) {
-        let (running, wants_permit) = (core.running_rebuilds(), core.wants_shard_permit());
+        let running = core.running_rebuilds();
+        let wants_permit = core.wants_shard_permit();
         if running == 0 && !wants_permit {
             self.demands.remove(&pg);
             return;
@@ -122,7 +123,8 @@ impl AuditPacer {
     /// Returns a PG that may list its next page, or verify its next shard for a scrub.
     pub(crate) fn grant(&mut self, env: &Env, store: &Store, scheme: Scheme) -> Option<PgId> {
         if let Some(pg) = self.next_after(self.last_page, Work::Page).filter(|_| self.rows > 0) {
-            (self.last_page, self.rows) = (pg, self.rows - PAGE_COST);
+            self.last_page = pg;
+            self.rows -= PAGE_COST;
             return self.take(pg);
         }
         let verifying: usize = self.demands.values().filter(|it| it.is_verifying).map(|it| it.running).sum();
@@ -131,7 +133,8 @@ impl AuditPacer {
             .filter(|_| self.scrub_bytes > 0 && verifying < MAX_VERIFICATIONS && !env.pacer.is_paused())?;
         // The k+m shards of a stripe together cost its data, as the replicas of a chunk do.
         let bytes = mean_shard_bytes(store, pg) * scheme.data_shards() as u64 / scheme.total_shards() as u64;
-        (self.last_verified, self.scrub_bytes) = (pg, self.scrub_bytes - bytes as i64);
+        self.last_verified = pg;
+        self.scrub_bytes = self.scrub_bytes - bytes as i64;
         self.take(pg)
     }
 

@@ -44,7 +44,8 @@ pub(crate) fn assemble(
     local: Payload,
     stripes: &[(CodedBlocks, Vec<Piece<Payload>>)],
 ) -> Assembled<Payload> {
-    let (mut fetched, mut wrong) = (Vec::with_capacity(stripes.len()), Vec::with_capacity(stripes.len()));
+    let mut fetched = Vec::with_capacity(stripes.len());
+    let mut wrong = Vec::with_capacity(stripes.len());
     for (index, (coded, pieces)) in stripes.iter().enumerate() {
         let blocks = pflex_erasure::assemble(coded.header(), coded.blocks(), coded.checksums(), &fragments(pieces));
         let Ok(blocks) = blocks else { return Assembled::Mismatch(index) };
@@ -108,7 +109,8 @@ fn fill(local: Payload, fetched: &[(&CodedBlocks, Bytes)], place: impl Fn(u8) ->
     {
         return Some(Payload::verified(data.clone(), coded.checksums()));
     }
-    let (mut all, mut checksums) = (BytesMut::from(local.data), local.checksums.to_vec());
+    let mut all = BytesMut::from(local.data);
+    let mut checksums = local.checksums.to_vec();
     for (coded, data) in fetched {
         for ((block, checksum), bytes) in coded.iter().zip(data.chunks(BLOCK)) {
             let at = place(block)?;

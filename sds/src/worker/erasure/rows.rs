@@ -64,7 +64,8 @@ impl RowReader {
         let (chunks, end) =
             range.bounds().map(|bounds| store.chunks_of_shards(pg, bounds, PAGE_ROWS)).unwrap_or_default();
         let widths = chunks.iter().map(|summary| u64::from(summary.usage().stripe_widths)).sum();
-        let (end, unread) = (end.map_or(range.to, ListCursor::After), chunks.iter().map(|it| it.id).collect());
+        let end = end.map_or(range.to, ListCursor::After);
+        let unread = chunks.iter().map(|it| it.id).collect();
         self.pages.push_back(Page { pg, id, end, unread, rows: Vec::new() });
         (chunks.len(), widths)
     }

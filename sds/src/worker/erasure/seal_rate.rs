@@ -48,7 +48,9 @@ mod tests {
 
     /// Counts the seals of 10 ms that start in 8 s.
     fn seals(shortage: Option<f64>) -> usize {
-        let (mut rate, mut running, mut count) = (SealRate::default(), Vec::new(), 0);
+        let mut rate = SealRate::default();
+        let mut running = Vec::new();
+        let mut count = 0;
         rate.set_shortage(shortage);
         for now in (0..800).map(|step| Time(0).plus(Duration::from_millis(10 * step))) {
             running.drain(..).for_each(|started_at| rate.on_end(started_at, now));

@@ -100,7 +100,8 @@ impl SealWalk {
     }
 
     pub(super) const fn on_freed(&mut self) {
-        (self.pass.has_freed, self.outlook) = (true, Outlook::Freeing);
+        self.pass.has_freed = true;
+        self.outlook = Outlook::Freeing;
     }
 
     /// Returns the due stacks of the next window, the best first. `is_sealing` tells whether seals are in flight.
@@ -117,9 +118,12 @@ impl SealWalk {
         }
         let from = self.pass.after.map_or(Bound::Unbounded, Bound::Excluded);
         let window = store.summaries((from, Bound::Unbounded), ChunkFilter::All).take(WINDOW);
-        let (mut urgent, mut paced, mut examined) = (Vec::new(), Vec::new(), 0);
+        let mut urgent = Vec::new();
+        let mut paced = Vec::new();
+        let mut examined = 0;
         for stack in window.take_while(|stack| !is_shard_stack(stack.id)) {
-            (self.pass.after, examined) = (Some(stack.id), examined + 1);
+            self.pass.after = Some(stack.id);
+            examined += 1;
             let usage = stack.usage();
             // In the sums, padding and the single blocks of several layers look like a gain, but no seal has it.
             let unsealed = usage.allocated_blocks + usage.stripe_blocks.saturating_sub(usage.coded_blocks);
@@ -138,7 +142,8 @@ impl SealWalk {
         }
         self.steps -= 1;
         if examined < WINDOW {
-            (self.pass.ended_at, self.steps) = (Some(now), 0);
+            self.pass.ended_at = Some(now);
+            self.steps = 0;
         }
         self.pass.keep_best(&mut urgent);
         paced.sort_unstable();
@@ -172,7 +177,8 @@ impl SealWalk {
     /// Begins the next pass if the last has ended and its pause is over. Returns whether a pass is running.
     fn resume(&mut self, now: Time, space: &PoolSpace, is_sealing: bool) -> bool {
         let Some(ended_at) = self.pass.ended_at else { return true };
-        let (last, is_urgent) = (&self.pass, space.is_short());
+        let last = &self.pass;
+        let is_urgent = space.is_short();
         if is_urgent && last.is_thorough && !last.has_freed && !is_sealing {
             self.outlook = if last.has_tried { Outlook::Failing } else { Outlook::NothingToSeal };
         }

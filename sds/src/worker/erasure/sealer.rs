@@ -292,7 +292,8 @@ impl Sealer {
         if seal.reason == SealReason::Space {
             self.walk.on_tried();
         }
-        let (request, Seal { chunk, layer, reason, .. }) = (cx.requests.next_id(), &seal);
+        let request = cx.requests.next_id();
+        let Seal { chunk, layer, reason, .. } = &seal;
         let event = match &seal.repair {
             Some((Repair::Salvage(salvage), _)) => CodedEvent::Salvage(request, *layer, *salvage),
             Some((Repair::Reseal(_), _)) | None => {

@@ -79,7 +79,8 @@ mod tests {
     #[test]
     fn trees_take_turns_in_merging_and_do_not_block() {
         let mut device = PagedDevice::new(64);
-        let (large, small) = (add_layered(&mut device, 700), add_layered(&mut device, 10));
+        let large = add_layered(&mut device, 700);
+        let small = add_layered(&mut device, 10);
         device.volumes.retain(|id, _| ![large.1, small.1].contains(id));
         device.publish();
         device.allow_merging();

@@ -166,7 +166,8 @@ impl Worker {
                     pg = %pg, epoch = %proposal.expected_epoch, reason = ?proposal.reason,
                     "proposing a PG configuration change to the MDM"
                 );
-                let (reports, device) = (self.env.reports.clone(), self.env.own.device);
+                let reports = self.env.reports.clone();
+                let device = self.env.own.device;
                 // Wait for queue space instead of dropping: a lost configuration proposal would block its PG forever.
                 tokio::task::spawn_local(async move {
                     drop(reports.send(Report::Propose { device, proposal }).await);
@@ -240,7 +241,9 @@ mod tests {
             let mut worker = Worker::new(config, Arc::default(), commands);
             let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
             worker.read_completions = sender;
-            let (pg, chunk, extent) = (PgId::default(), ChunkId::default(), Extent::CHUNK);
+            let pg = PgId::default();
+            let chunk = ChunkId::default();
+            let extent = Extent::CHUNK;
             worker.pgs.get_or_create(worker.links.connected(), pg);
             let version = Version { epoch: Epoch(1), sequence: Sequence(1) };
             let payload = |fill: u8, blocks: u32| Payload::computed(vec![fill; (blocks * BLOCK_SIZE) as usize].into());

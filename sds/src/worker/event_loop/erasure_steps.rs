@@ -111,7 +111,8 @@ impl Worker {
         if !self.erasure.audits.take_computed(pg, header.id()) {
             return;
         }
-        let (counters, bytes) = (&self.env.counters, data.data.len() as u64);
+        let counters = &self.env.counters;
+        let bytes = data.data.len() as u64;
         counters.erasure.rebuilt_shards.fetch_add(1, Relaxed);
         counters.resync_sent_bytes.fetch_add(bytes, Relaxed);
         self.resync.charge(bytes);
@@ -145,7 +146,8 @@ impl Worker {
         erasure.rows.advance(env, store.narrow(), pgs);
         // Seals would only add to the wait for journal space, or for a PG split.
         if split.allows_background_work(store) {
-            let (space, lost) = (&erasure.space, &scrub.lost);
+            let space = &erasure.space;
+            let lost = &scrub.lost;
             let permits = scrub.comparisons.seal_permits();
             let store = store.narrow();
             erasure.sealer.advance(&mut SealContext { env, store, pgs, requests, space, lost, permits, policy });
@@ -200,7 +202,8 @@ impl Worker {
             self.pgs.broadcast(|| coded_event(CodedEvent::Audit { verify: false }));
         }
         for of_stack in dropped.stripes.chunk_by(|one, next| one.stack == next.stack) {
-            let (pg, chunk) = (of_stack[0].pg, of_stack[0].stack);
+            let pg = of_stack[0].pg;
+            let chunk = of_stack[0].stack;
             of_stack.iter().for_each(|stripe| self.scrub.lost.remove(StripeKey { chunk, id: stripe.id }));
             self.pgs.push(pg, coded_event(CodedEvent::Released(chunk, of_stack.iter().map(|it| it.id).collect())));
         }

@@ -22,7 +22,8 @@ impl GroupCommit {
     /// in the second.
     pub(crate) fn waits(&mut self, may_batch: bool, has_input: bool) -> bool {
         if !may_batch || self.turns == MAX_TURNS || (!has_input && self.has_yielded) {
-            (self.turns, self.has_yielded) = (0, false);
+            self.turns = 0;
+            self.has_yielded = false;
             return false;
         }
         self.turns += 1;

@@ -10,7 +10,10 @@ use super::Worker;
 use crate::{
     planted_bugs,
     replication::Event,
-    worker::io::{pending_requests::PendingRequest, stalled_pgs::SCAN_INTERVAL},
+    worker::{
+        io::{pending_requests::PendingRequest, stalled_pgs::SCAN_INTERVAL},
+        peers::progress::Inbox,
+    },
 };
 
 impl Worker {
@@ -45,10 +48,10 @@ impl Worker {
         }
         let oldest_read = digest_reads.oldest_unanswered();
         let is_held = |link| held.peers.holds(link);
-        let is_inbox_blocked = !held.peers.has_capacity();
+        let inbox = Inbox { holds_frames_of: is_held, is_blocked: !held.peers.has_capacity() };
         if !planted_bugs::has_no_flow_control() {
             self.pgs.leases_mut().progress =
-                self.progress.tick(now, (store, oldest_read), links, connections, (is_held, is_inbox_blocked), space);
+                self.progress.tick(now, (store, oldest_read), links, connections, &inbox, space);
         }
         let cluster_time = env.log_time.now(clock).map_or(clock.since_boot(), |time| Duration::from_millis(time.0));
         env.pacer.tick(now, cluster_time, self.resync.is_rescuing(now));

@@ -372,7 +372,8 @@ impl Worker {
     }
 
     pub(super) fn publish(&mut self) {
-        let (HeldByInbox { peers, clients, .. }, now) = (&mut self.held, MonotonicTime::now());
+        let HeldByInbox { peers, clients, .. } = &mut self.held;
+        let now = MonotonicTime::now();
         let longest_wait = peers.longest_wait(&self.store, now).max(clients.longest_wait(&self.store, now));
         let longest_wait = longest_wait.max(self.store.longest_wait_for_row(now));
         self.env.counters.set_held_frames(peers.count() + clients.count(), longest_wait);

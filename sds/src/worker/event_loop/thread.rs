@@ -76,7 +76,8 @@ pub(crate) fn spawn(mut config: WorkerConfig) -> io::Result<DeviceHandle> {
     let (commands, receiver) = mpsc::channel(MAX_COMMANDS);
     let counters = Arc::new(DeviceCounters::new(config.store.meter()));
     counters.metadata.publish(&config.store);
-    let (own, for_thread) = (config.own, Arc::clone(&counters));
+    let own = config.own;
+    let for_thread = Arc::clone(&counters);
     let (started, outcome) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new().name(format!("pflex-dev{}", own.device)).spawn(move || {
         abort_on_panic();

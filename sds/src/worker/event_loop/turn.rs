@@ -222,7 +222,8 @@ impl Worker {
         if !self.may_receive(inbox) {
             return false;
         }
-        let (mut frames, mut bytes) = (0, 0);
+        let mut frames = 0;
+        let mut bytes = 0;
         while frames < MAX_BATCH
             && bytes < MAX_BATCH_BYTES
             && let Some(incoming) = self.connections.receive(inbox)

@@ -146,8 +146,8 @@ mod tests {
 
     /// Scans against one map for two days. Returns the tree to purge and the number of unaccounted trees that are kept.
     fn purged(map: &ClusterMap, held: &[u64]) -> (Option<u64>, usize) {
-        let (mut deleted_volumes, held) =
-            (DeletedVolumeGc::new(crate::worker::RESTORE_GRACE), held.iter().copied().map(VtreeId).collect::<Vec<_>>());
+        let mut deleted_volumes = DeletedVolumeGc::new(crate::worker::RESTORE_GRACE);
+        let held = held.iter().copied().map(VtreeId).collect::<Vec<_>>();
         (0..48).for_each(|hour| deleted_volumes.scan(at(hour * 3_600), map, &held));
         (deleted_volumes.next_to_purge(map).map(|tree| tree.0), deleted_volumes.unaccounted)
     }
@@ -175,7 +175,8 @@ mod tests {
 
     #[test]
     fn the_grace_period_after_a_restore_can_be_shortened_to_the_usual_one() {
-        let (restored, mut deleted_volumes) = (map(2, Some(7), &[5]), DeletedVolumeGc::new(Duration::ZERO));
+        let restored = map(2, Some(7), &[5]);
+        let mut deleted_volumes = DeletedVolumeGc::new(Duration::ZERO);
         let purged = [0, 59, 60].map(|second| {
             deleted_volumes.scan(at(second), &restored, &[VtreeId(7)]);
             deleted_volumes.next_to_purge(&restored)

@@ -15,7 +15,8 @@ use crate::worker::peers::space_report::{PgSize, SpaceReport, size_in};
 /// Returns a report with only the sizes and limits, or `None` if the map lacks the holder's size. `known` has the PGs
 /// that this device holds. The holder's other PGs count as the average of those.
 pub(crate) fn estimated_report(cx: &SpaceContext<'_>, holder: DeviceId, known: &[PgSize]) -> Option<SpaceReport> {
-    let (map, unit) = (&cx.env.map, u64::from(CHUNK_SIZE));
+    let map = &cx.env.map;
+    let unit = u64::from(CHUNK_SIZE);
     let device = map.devices.get(&holder).filter(|device| device.capacity.0 > 0)?;
     let pool = map.pools.get(&device.pool?)?;
     let average = known.iter().map(|size| size.bytes).fold(0, u64::saturating_add).checked_div(known.len() as u64)?;

@@ -46,7 +46,8 @@ pub(crate) fn find_candidates(
     authorization: &Authorization,
 ) -> Result<CandidatesReply, AdmissionError> {
     let CandidatesRequest { io, end, since, limit } = *request;
-    let (volume, token) = (authorization.check_valid(env.auth_context())?, authorization.token());
+    let volume = authorization.check_valid(env.auth_context())?;
+    let token = authorization.token();
     // A per-io token names only where the query starts (safety rule S21).
     let size = if token.plan.is_some() { volume.size.0 } else { volume.size.0.min(token.to.0) };
     let span = io.chunk.index.0..end.0.min(size.div_ceil(CHUNK));
@@ -164,7 +165,9 @@ mod tests {
 
     /// Returns the number of covered PGs, the candidates and the end of the page.
     fn query(worker: &mut Worker, span: Range<u64>, limit: u32) -> Result<(usize, Vec<u64>, u64), RefusalCode> {
-        let (session, volume, chunk) = (SessionId(1), VolumeId(1), chunk(span.start));
+        let session = SessionId(1);
+        let volume = VolumeId(1);
+        let chunk = chunk(span.start);
         let io =
             IoHeader { session, session_sequence: 1, volume, pg: PG, epoch: Epoch(1), chunk, offset: 0, length: 1 };
         let request = CandidatesRequest { io, end: ChunkIndex(span.end), since: None, limit };

@@ -98,7 +98,8 @@ impl HeadLayers {
         }
         let mut raised = BTreeSet::new();
         for id in self.map.volumes.changed_since(&before.volumes) {
-            let (was, is) = (before.volumes.get(&id), self.map.volumes.get(&id));
+            let was = before.volumes.get(&id);
+            let is = self.map.volumes.get(&id);
             if was.zip(is).is_some_and(|(was, is)| self.layer(was) != self.layer(is)) {
                 raised.insert(id);
             }
@@ -200,7 +201,8 @@ impl HeadLayers {
         if !newest.trees.contains_key(&io.chunk.vtree) {
             return Some(Head::default());
         }
-        let (in_force, newest) = (&self.map.volumes.get(&io.volume)?.layers, newest.volumes.get(&io.volume));
+        let in_force = &self.map.volumes.get(&io.volume)?.layers;
+        let newest = newest.volumes.get(&io.volume);
         if newest.is_some_and(|it| (it.layers.frozen || in_force.frozen) && it.layers.head != in_force.head) {
             return None;
         }
@@ -262,7 +264,9 @@ pub(crate) mod tests {
     /// Returns the header of a one-block request to chunk `index` of volume 1.
     pub(in crate::worker) fn io(index: u64) -> IoHeader {
         let chunk = ChunkId { vtree: VtreeId(1), layer: LayerId(0), index: ChunkIndex(index) };
-        let (session, volume, pg) = (SessionId(1), VolumeId(1), PgId::default());
+        let session = SessionId(1);
+        let volume = VolumeId(1);
+        let pg = PgId::default();
         IoHeader { session, session_sequence: 1, volume, pg, epoch: Epoch(1), chunk, offset: 0, length: 4096 }
     }
 
@@ -338,8 +342,8 @@ pub(crate) mod tests {
         };
         let pool = heads.map().volumes.get(&VolumeId(1)).unwrap().pool;
         let led_by_a = |pool, epoch| {
-            let (id, in_sync) =
-                (PgId { pool, ..PgId::default() }, vec![pb::Member { device_id: 1, ..Default::default() }]);
+            let id = PgId { pool, ..PgId::default() };
+            let in_sync = vec![pb::Member { device_id: 1, ..Default::default() }];
             vec![pb::Pg { id: Some(id.into()), epoch, primary_device_id: 1, in_sync, ..Default::default() }]
         };
         update(&mut heads, led_by_a(pool, 1));

@@ -261,7 +261,9 @@ mod tests {
 
     #[test]
     fn a_reservation_is_needed_until_its_last_request_is_answered() {
-        let (mut pending, pg, chunk) = (PendingRequests::default(), PgId::default(), ChunkId::default());
+        let mut pending = PendingRequests::default();
+        let pg = PgId::default();
+        let chunk = ChunkId::default();
         let [first, resent] =
             [(); 2].map(|()| pending.add(PendingRequest { reserved_chunk: Some(chunk), ..request(1) }));
         pending.remove(first);

@@ -116,7 +116,8 @@ impl Requests {
 
     /// Passes a pending request to its PG's state machine, or holds it during a snapshot or volume move.
     pub(crate) fn submit(&mut self, cx: &mut RequestContext<'_>, request: RequestId, admitted: AdmittedRequest) {
-        let (io, writes) = (admitted.io, admitted.write.is_some());
+        let io = admitted.io;
+        let writes = admitted.write.is_some();
         let Some(head) = cx.heads.head_for(&cx.env.map, &io, writes).filter(|_| !writes || cx.moves.admits_write(&io))
         else {
             return self.hold(cx, request, admitted);
@@ -160,7 +161,9 @@ impl Requests {
         pg: PgId,
         mut write: ClientWrite<Payload>,
     ) -> Option<ClientWrite<Payload>> {
-        let (request, stack, layer) = (write.request, write.chunk, write.head.layer);
+        let request = write.request;
+        let stack = write.chunk;
+        let layer = write.head.layer;
         let serves = cx.pgs.get(&pg).is_some_and(|replica| replica.core.is_serving());
         let range = BlockRange::covering(write.extent.offset, write.extent.length).unwrap_or(BlockRange::WHOLE);
         let needs_space = serves && matches!(write.kind, WriteKind::Data(_));
@@ -311,7 +314,8 @@ impl Requests {
 
     /// Sends the replication core's outcome to the client. The request has been removed from the table.
     pub(crate) fn reply(&mut self, cx: &mut RequestContext<'_>, pending: &PendingRequest, outcome: Outcome<Payload>) {
-        let (id, request_id) = (pending.connection, pending.frame_request_id);
+        let id = pending.connection;
+        let request_id = pending.frame_request_id;
         if let Some(chunk) = pending.reserved_chunk.filter(|chunk| !self.pending.needs_reservation(pending.pg, *chunk))
         {
             // An ordered write has consumed the reservation; that of a refused write would leak unless released here.
@@ -404,7 +408,8 @@ impl Requests {
 }
 
 fn reply_allocation(connections: &mut Connections, pending: &PendingRequest, data: &Payload) {
-    let (id, request_id) = (pending.connection, pending.frame_request_id);
+    let id = pending.connection;
+    let request_id = pending.frame_request_id;
     match AllocationReply::from_bytes(&data.data) {
         Ok(reply) => connections.push(id, FrameKind::AllocationReply, request_id, &reply, Bytes::new()),
         // This device encoded the payload itself. Fail rather than let the client mistake data for a hole.
@@ -459,7 +464,8 @@ mod tests {
         let (config, _reports) = testing::config(device, &meta);
         let (_commands, commands) = tokio::sync::mpsc::channel(1);
         let mut worker = Worker::new(config, Arc::default(), commands);
-        let (pg, chunk) = (PgId::default(), ChunkId::default());
+        let pg = PgId::default();
+        let chunk = ChunkId::default();
         let requests = [(); 2].map(|()| {
             assert!(worker.store.reserve(pg, chunk, 0));
             worker.requests.add(PendingRequest {

@@ -146,7 +146,8 @@ impl PoolSpace {
 
     /// Updates the PGs' limits and publishes their figures. Returns the reports that are due for other devices.
     pub(crate) fn tick(&mut self, cx: &SpaceContext<'_>, outlook: Outlook) -> HashMap<DeviceId, SpaceReport> {
-        let (now, own) = (cx.env.time(), cx.env.own);
+        let now = cx.env.time();
+        let own = cx.env.own;
         self.outlook = outlook;
         self.reports.retain(|member, _| *member == own || cx.links.replication_to(*member).is_some());
         let is_pressed = cx.resync.working_space(cx.store).pressure(free_bytes(cx)).slows_writers();
@@ -238,7 +239,8 @@ impl PoolSpace {
 
     pub(crate) fn on_sealed(&mut self, now: Time, local_blocks: u32) {
         self.credit.earn(local_blocks, self.pressure);
-        (self.sealed_at, self.starved_at) = (Some(now), None);
+        self.sealed_at = Some(now);
+        self.starved_at = None;
         self.is_retry_due |= self.awaited_credit.is_some_and(|blocks| self.credit.blocks() >= blocks.into());
     }
 
@@ -300,7 +302,8 @@ impl PoolSpace {
     /// Returns a report for each replica of the PGs held here, and for each holder of those whose primary is here.
     /// Also returns the sizes of the PGs held here, sorted.
     fn make_reports(&mut self, cx: &SpaceContext<'_>) -> (HashMap<DeviceId, SpaceReport>, Vec<PgSize>) {
-        let (store, own) = (cx.store, cx.env.own.device);
+        let store = cx.store;
+        let own = cx.env.own.device;
         let configs = cx.pgs.replicas().filter_map(|replica| replica.config.as_deref());
         let mut held: Vec<&PgConfig> = configs.filter(|config| config.position_of(own).is_some()).collect();
         held.sort_unstable_by_key(|config| config.pg);
@@ -322,12 +325,16 @@ impl PoolSpace {
                 config.replicas.iter().for_each(|holder| reports.entry(*holder).or_default().sizes.push(size));
             }
         }
-        let (usable, working_space) = (cx.resync.usable_bytes(store), cx.resync.working_space(store));
+        let usable = cx.resync.usable_bytes(store);
+        let working_space = cx.resync.working_space(store);
         let left = left_for_each_pg(usable, cx.resync.device_spare_units(store) as u64, all_sealed, held.len());
-        let (pg_count, free) = (pg_count(store), free_bytes(cx));
+        let pg_count = pg_count(store);
+        let free = free_bytes(cx);
         for report in reports.values_mut() {
-            (report.pg_count, report.is_sealing) = (pg_count, self.is_sealing());
-            (report.free, report.working_space) = (free, working_space.bytes());
+            report.pg_count = pg_count;
+            report.is_sealing = self.is_sealing();
+            report.free = free;
+            report.working_space = working_space.bytes();
             (report.left, report.left_for_small_writes) = left;
         }
         (reports, sizes)
@@ -365,7 +372,8 @@ impl PoolSpace {
             let free = report.free as f64 / report.working_space.max(1) as f64;
             if received.is_some() && free < space.least_free {
                 let working_space = WorkingSpace::from_bytes(report.working_space);
-                (space.least_free, space.pressure) = (free, working_space.pressure(report.free));
+                space.least_free = free;
+                space.pressure = working_space.pressure(report.free);
                 space.holders.is_short = working_space.is_short(report.free);
                 space.holders.fullest_is_replica = holder.position.index() <= cx.scheme.parity_shards();
             }
@@ -384,7 +392,8 @@ impl PoolSpace {
     }
 
     fn publish(&mut self, cx: &SpaceContext<'_>) {
-        let (mut reports, mut fingerprint) = (Vec::with_capacity(self.pgs.len()), [0; 4]);
+        let mut reports = Vec::with_capacity(self.pgs.len());
+        let mut fingerprint = [0; 4];
         for (pg, space) in &self.pgs {
             let serving = cx.pgs.get(pg).filter(|replica| replica.core.is_serving());
             let Some(epoch) = serving.and_then(|replica| replica.core.epoch()) else { continue };

@@ -46,7 +46,8 @@ mod tests {
 
     /// Returns the seconds of a minute in which the PG counts as stalled.
     fn stalled_seconds(is_suspect: impl Fn(u64) -> bool, answers: impl Fn(u64) -> bool) -> Vec<u64> {
-        let (mut stalled, pg) = (StalledPgs::default(), PgId::default());
+        let mut stalled = StalledPgs::default();
+        let pg = PgId::default();
         let is_stalled = |second: &u64| {
             if answers(*second) {
                 stalled.on_answer(pg);

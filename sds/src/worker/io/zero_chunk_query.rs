@@ -124,7 +124,8 @@ pub(super) mod tests {
         };
         worker.pgs.push(PG, Event::Config { config, joiners: Vec::new() });
         // Advance the test's clock until any read lease from before the device was opened has expired.
-        let (now, mut effects) = (worker.env.time().plus(Duration::from_secs(60)), Vec::new());
+        let now = worker.env.time().plus(Duration::from_secs(60));
+        let mut effects = Vec::new();
         while let Some((pg, _)) = worker.pgs.handle_next(|| now, &mut effects) {
             effects.drain(..).for_each(|effect| worker.execute(pg, effect));
         }

@@ -82,7 +82,8 @@ impl Credits {
     /// Takes the credit for a frame or a read of at most a chunk. With `None`, the connection waits for its turn in
     /// [`Self::next_grant`].
     pub(super) fn take(&mut self, connection: ConnectionId, traffic: Traffic, bytes: u32) -> Option<Credit> {
-        let (size, cost) = (usize::from(bytes > SMALL_BYTES), bytes.max(MIN_COST) as usize);
+        let size = usize::from(bytes > SMALL_BYTES);
+        let cost = bytes.max(MIN_COST) as usize;
         let pool = &mut self.pools[match traffic {
             Traffic::Read => size,
             Traffic::Write => 2 + size,

@@ -201,7 +201,8 @@ impl Socket {
             if !ready!(self.reader.poll_fill(&mut Context::from_waker(&self.waker)))? {
                 return Poll::Ready(Ok(None));
             }
-            (self.has_received, self.idle_ticks) = (true, 0);
+            self.has_received = true;
+            self.idle_ticks = 0;
         }
     }
 
@@ -256,7 +257,8 @@ impl Socket {
         if self.is_broken || matches!(self.input, Input::Ended) {
             return;
         }
-        let (unsent, was_congested) = (self.unsent_bytes(), self.is_congested());
+        let unsent = self.unsent_bytes();
+        let was_congested = self.is_congested();
         let outcome = self.queue.poll_send(self.reader.stream_mut(), &mut Context::from_waker(&self.waker));
         self.is_sending = outcome.is_pending();
         self.sent += unsent - self.unsent_bytes();

@@ -32,7 +32,8 @@ async fn connect(connections: &mut Connections) -> (ConnectionId, TcpStream) {
 async fn writer(connections: &mut Connections, count: u64, bytes: usize) -> ConnectionId {
     let (connection, mut client) = connect(connections).await;
     tokio::task::spawn_local(async move {
-        let (mut queue, data) = (FrameQueue::default(), Bytes::from(vec![1; bytes]));
+        let mut queue = FrameQueue::default();
+        let data = Bytes::from(vec![1; bytes]);
         let io = IoHeader { length: bytes as u32, ..Reader::new(&[0; 128]).get().unwrap() };
         for id in 1..=count {
             let (kind, data) =
@@ -112,7 +113,8 @@ async fn a_client_that_reads_no_replies_is_read_again_when_it_has_caught_up() {
 #[test]
 fn a_connection_keeps_no_receive_buffer() {
     const CLIENTS: usize = 100;
-    let (runtime, mut connections) = (tokio::runtime::LocalRuntime::new().unwrap(), Connections::default());
+    let runtime = tokio::runtime::LocalRuntime::new().unwrap();
+    let mut connections = Connections::default();
     let mut clients = Vec::new();
     let exchange = async {
         for _ in 0..CLIENTS {

@@ -161,7 +161,8 @@ impl ResyncThrottle {
 
     /// Returns the PG that may resync its next chunk, if the limits allow. Call again after it has used the permit.
     pub(crate) fn grant(&mut self, now: Time, pacer: &Pacer) -> Option<PgId> {
-        let (has_client_io, is_adaptive) = (self.has_recent_client_io(now), self.policy.is_adaptive());
+        let has_client_io = self.has_recent_client_io(now);
+        let is_adaptive = self.policy.is_adaptive();
         let limited = match self.policy.mode {
             RebuildMode::Unlimited => false,
             RebuildMode::Limit => true,

@@ -27,7 +27,8 @@ impl ScanBudget {
     pub(crate) fn renew(&mut self, store: &Store, is_paused: bool) {
         let by_size = u64::from(store.stats().units_total) / TICKS_PER_DEVICE;
         self.changes = by_size.max(if is_paused { PAUSED_CHANGES } else { CHANGES });
-        (self.steps, self.has_work) = (self.changes / CHANGES_PER_STEP, true);
+        self.steps = self.changes / CHANGES_PER_STEP;
+        self.has_work = true;
     }
 
     /// Returns whether the next step has nothing to wait for, so that the event loop should not sleep.

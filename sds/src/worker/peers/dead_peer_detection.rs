@@ -77,7 +77,8 @@ impl DeadPeerDetector {
 
     fn start_probe(&mut self, member: Member, at: Endpoint) {
         let stop = CancellationToken::new();
-        let (found, networks) = (self.refusals.clone(), self.networks.clone());
+        let found = self.refusals.clone();
+        let networks = self.networks.clone();
         let trying = stop.clone().run_until_cancelled_owned(async move {
             // Stop probing after this timeout: by then the peer's read leases have expired anyway.
             if let Ok(()) = tokio::time::timeout(LEASE_GRANTED, until_refused(&at, &networks)).await {

@@ -186,7 +186,8 @@ mod tests {
     #[test]
     fn an_unresponsive_peer_gets_fewer_requests_unless_something_changed() {
         let member = |n| Member { device: DeviceId(n), sds: SdsId(n), incarnation: Incarnation(1) };
-        let (responsive, unresponsive) = (member(1), member(2));
+        let responsive = member(1);
+        let unresponsive = member(2);
         let mut renewal = LeaseRenewal::default();
         let mut requested = Vec::new();
         for ms in (1_000..4_000).step_by(50) {

@@ -403,7 +403,8 @@ impl Links {
     /// Makes the simulator's `targets` reachable, and captures the messages to other replicas in `tap`.
     #[cfg(test)]
     pub(crate) fn simulate(&mut self, targets: HashMap<DeviceId, ConnectionId>) {
-        (self.targets, self.tap) = (targets, Some(Vec::new()));
+        self.targets = targets;
+        self.tap = Some(Vec::new());
     }
 }
 
@@ -412,7 +413,8 @@ impl Links {
 fn withdraw_join_proposals(env: &Env, pgs: &PgTable, joiner: Member) {
     let resyncs = |replica: &LocalReplica| replica.core.status().joining.is_some_and(|(member, _)| member == joiner);
     if pgs.replicas().any(resyncs) {
-        let (reports, device) = (env.reports.clone(), env.own.device);
+        let reports = env.reports.clone();
+        let device = env.own.device;
         // Queue the withdrawal behind the proposals to add a resynced replica that it cancels.
         tokio::task::spawn_local(
             async move { drop(reports.send(Report::JoinerDisconnected { device, joiner }).await) },

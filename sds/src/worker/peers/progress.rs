@@ -77,21 +77,27 @@ struct LinkReports {
     space: Option<(SpaceReport, Time, Time)>,
 }
 
+/// What the event loop has received and not yet handled.
+pub(crate) struct Inbox<F> {
+    /// Tells whether received frames of a link wait.
+    pub(crate) holds_frames_of: F,
+    /// The event loop takes no more frames from any link.
+    pub(crate) is_blocked: bool,
+}
+
 impl ProgressReports {
     pub(crate) fn on_report(&mut self, store: &Store, last_read: ReadNumber, link: ConnectionId, report: Progress) {
         self.links.entry(link).or_default().on_report(report, store.last_ticket(), last_read);
     }
 
-    /// Sends the reports that are due, and returns the peers' progress. `is_held` tells whether received frames of a
-    /// link wait in the event loop, and `is_inbox_blocked` whether it takes no more from any link. The reports of
-    /// `space` are sent at once.
+    /// Sends the reports that are due, and returns the peers' progress. The reports of `space` are sent at once.
     pub(crate) fn tick(
         &mut self,
         now: Time,
         (store, oldest_read): (&Store, Option<ReadNumber>),
         links: &Links,
         connections: &mut Connections,
-        (is_held, is_inbox_blocked): (impl Fn(ConnectionId) -> bool, bool),
+        inbox: &Inbox<impl Fn(ConnectionId) -> bool>,
         mut space: HashMap<DeviceId, SpaceReport>,
     ) -> PeerProgress {
         let was_paused = now.since(std::mem::replace(&mut self.ticked_at, now)) > SILENCE;
@@ -106,8 +112,12 @@ impl ProgressReports {
         for (member, id) in links.replication_links() {
             let Some(connection) = connections.get_mut(id) else { continue };
             let link = self.links.entry(id).or_default();
-            let is_unread = connection.socket.is_throttled() || (is_inbox_blocked && connection.is_readable());
-            link.observe(now, connection.socket.take_received(), was_paused || is_unread || is_held(id));
+            let is_unread = connection.socket.is_throttled() || (inbox.is_blocked && connection.is_readable());
+            link.observe(
+                now,
+                connection.socket.take_received(),
+                was_paused || is_unread || (inbox.holds_frames_of)(id),
+            );
             // Expires after 0.7: a server of 0.6.0 takes silence for a link that has failed.
             if connection.take_sent() || connection.version < DIGESTS_SINCE {
                 link.sent_at = now;
@@ -141,7 +151,8 @@ fn waited<T: PartialEq>(last: &mut (Option<T>, Time), oldest: Option<T>, now: Ti
 
 impl LinkReports {
     fn on_report(&mut self, report: Progress, last_change: Ticket, last_read: ReadNumber) {
-        (self.peer.finished, self.is_peer_working) = (Time(report.finished), report.is_working);
+        self.peer.finished = Time(report.finished);
+        self.is_peer_working = report.is_working;
         self.is_peer_idle = report.sent_at == 0;
         if !self.is_peer_idle && self.unfinished.len() < MAX_UNFINISHED {
             self.unfinished.push_back((report.sent_at, last_change, last_read));

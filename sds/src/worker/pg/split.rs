@@ -395,15 +395,18 @@ mod tests {
             let (config, _reports) = testing::config(device, &meta);
             let (_commands, commands) = tokio::sync::mpsc::channel(1);
             let mut worker = Worker::new(config, Arc::default(), commands);
-            let (own, present) = (worker.env.own, PgId { pool: PoolId(2), index: PgIndex(0) });
+            let own = worker.env.own;
+            let present = PgId { pool: PoolId(2), index: PgIndex(0) };
             apply_map(&mut worker, map(2, 4, own)).await;
             // Pool 1 is on other devices, and one of its PGs may be degraded. Pool 2 stays in epoch 1.
             let handed_over = |count, epoch, degraded: u32| {
-                let (mut message, other) = (message(count, epoch, own), message(1, 1, own));
+                let other = message(1, 1, own);
+                let mut message = message(count, epoch, own);
                 for (index, pg) in (0..).zip(&mut message.pgs) {
                     pg.in_sync[0] = pb::Member { device_id: 3, sds_id: 3, incarnation: 1 };
                     pg.in_sync.truncate(if index == degraded { 1 } else { 2 });
-                    (pg.primary_device_id, pg.replica_device_ids) = (3, vec![3, 2]);
+                    pg.primary_device_id = 3;
+                    pg.replica_device_ids = vec![3, 2];
                 }
                 message.devices[0].pool_id = 2;
                 message.pools.push(pb::Pool { id: 2, first_pg_count: 1, ..other.pools[0].clone() });

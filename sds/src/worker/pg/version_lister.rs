@@ -139,7 +139,8 @@ mod tests {
         let (mut worker, _reports) = worker_with_chunks(3, 300).await;
         worker.store.mark_unsynced(pg(1), ChunkId { index: ChunkIndex(4), ..ChunkId::default() }).unwrap();
         for (above, listed) in [(None, 300), (Some(100), 201), (Some(300), 1)] {
-            let (mut request, mut entries) = (request(pg(1), above), Vec::new());
+            let mut request = request(pg(1), above);
+            let mut entries = Vec::new();
             let mut expected: Vec<_> = worker.store.versions(pg(1), request.above).iter().map(core_entry).collect();
             expected.sort_by_key(|entry| entry.chunk);
             loop {
@@ -156,7 +157,9 @@ mod tests {
     #[tokio::test]
     async fn scans_take_turns_within_a_budget_and_a_short_list_does_not_wait() {
         let (mut worker, _reports) = worker_with_chunks(12, 10).await;
-        let (store, pgs, mut lister) = (&worker.store, &mut worker.pgs, VersionLister::default());
+        let store = &worker.store;
+        let pgs = &mut worker.pgs;
+        let mut lister = VersionLister::default();
         (0..11).for_each(|index| lister.request(store, pgs, request(pg(index), None)));
         assert_eq!(answered(pgs), (0..8).map(pg).collect::<Vec<_>>());
         for index in [9, 11] {

@@ -80,7 +80,8 @@ mod tests {
     async fn each_chunk_of_the_pg_is_yielded_once_and_few_are_held() {
         let (mut worker, _reports) = worker_with_chunks(2, 200).await;
         let store = &mut worker.store;
-        let (mut cursor, mut found) = (ScrubCursor::new(store.narrow(), pg(1)), Vec::new());
+        let mut cursor = ScrubCursor::new(store.narrow(), pg(1));
+        let mut found = Vec::new();
         while cursor.remaining() > 0 {
             assert_eq!(cursor.remaining(), 200 - found.len());
             assert!(cursor.upcoming.len() < BATCH + READ_AHEAD);

@@ -73,7 +73,8 @@ mod tests {
 
     #[test]
     fn one_volume_with_many_lost_stripes_hides_no_other() {
-        let (mut lost, pg) = (LostStripes::default(), PgId::default());
+        let mut lost = LostStripes::default();
+        let pg = PgId::default();
         let stripe = |tree, counter| StripeKey {
             chunk: ChunkId { vtree: VtreeId(tree), ..ChunkId::default() },
             id: StripeId { epoch: 1, counter },

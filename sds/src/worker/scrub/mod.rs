@@ -187,7 +187,8 @@ impl ScrubScheduler {
     /// Applies the MDM's scrub order. A new pass number resets the progress; the rate may change within a pass.
     pub(super) fn set_order(&mut self, order: Option<ScrubOrder>) {
         if self.order.map(|order| order.pass) != order.map(|order| order.pass) {
-            let (unreadable, lost) = (std::mem::take(&mut self.unreadable), std::mem::take(&mut self.lost));
+            let unreadable = std::mem::take(&mut self.unreadable);
+            let lost = std::mem::take(&mut self.lost);
             let comparisons = std::mem::take(&mut self.comparisons);
             *self = Self { unreadable, lost, comparisons, in_flight: self.in_flight, ..Self::default() };
         }

@@ -25,7 +25,8 @@ async fn next_check(scrub: &mut ScrubScheduler, store: &mut Store, now: Time) ->
 
 /// Returns how many chunks start in 100 s, if each is checked at once.
 fn started_in_100_s(mib_per_second: u64, interval: Duration) -> u32 {
-    let (mut pace, mut started) = (Pace::default(), 0);
+    let mut pace = Pace::default();
+    let mut started = 0;
     for tick in 1..=2000 {
         pace.started_in_tick = 0;
         while let Some(due) = pace.due(Time(0).plus(TICK * tick), interval) {
@@ -50,7 +51,8 @@ fn the_pace_follows_the_rate_limit_and_a_large_busy_device_finishes_within_a_wee
 #[test]
 fn the_unreadable_chunks_of_a_deleted_volume_are_reported_no_longer() {
     let mut device = testing::paged_device::PagedDevice::new(16);
-    let (deleted, kept) = (device.create(), device.create());
+    let deleted = device.create();
+    let kept = device.create();
     for volume in [deleted, kept] {
         let pg = PgId { pool: testing::paged_device::POOL, ..PgId::default() };
         device.worker.scrub.mark_unreadable(pg, ChunkId { vtree: VtreeId(volume.0), ..chunk(0) });
@@ -102,7 +104,9 @@ async fn every_block_is_read_and_corrupt_ones_are_reported() {
         let mut worker = Worker::new(config, Arc::default(), commands);
         let (sender, mut fetched) = tokio::sync::mpsc::unbounded_channel();
         worker.read_completions = sender;
-        let (pg, round, version) = (PgId::default(), Round(3), Version { epoch: Epoch(1), sequence: Sequence(1) });
+        let pg = PgId::default();
+        let round = Round(3);
+        let version = Version { epoch: Epoch(1), sequence: Sequence(1) };
         worker.pgs.get_or_create(worker.links.connected(), pg);
         let write = replication::OrderedWrite {
             version,

@@ -145,7 +145,8 @@ impl Barriers {
                     leader,
                     CutAnswer { data_at_byte, unwritten_from_layer, ..barrier_answer(env, *attempt, CutStep::Settle) },
                 );
-                (closing.leader, closing.searches) = (None, None);
+                closing.leader = None;
+                closing.searches = None;
             }
         }
     }

@@ -109,7 +109,8 @@ impl DataSearch {
         };
         if scope != self.scope {
             self.next = Some(ChunkId { vtree: scope.tree, layer: LayerId(0), index: locate(self.from).0 });
-            (self.scope, self.rows) = (scope, RowQueue::default());
+            self.scope = scope;
+            self.rows = RowQueue::default();
         }
     }
 }
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn a_search_finds_the_first_visible_block_without_blocking() {
-        let ((mut device, volume), data) = (trimmed(), 390 * MIB + 5 * u64::from(BLOCK_SIZE));
+        let (mut device, volume) = trimmed();
+        let data = 390 * MIB + 5 * u64::from(BLOCK_SIZE);
         let blocking_loads = device.worker.store.stats().blocking_loads;
         assert_eq!(ask(&mut device, volume, 0, |_| ()), Some(Some(data)));
         assert_eq!(device.worker.store.stats().blocking_loads, blocking_loads);

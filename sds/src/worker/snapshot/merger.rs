@@ -146,7 +146,8 @@ impl LayerMerger {
         let tree = self.agreed.trees.get(&id).filter(|tree| !tree.layers.retired.is_empty());
         let Some((tree, range)) = tree.zip(scan.ranges.pop_front()) else { return true };
         let chunk = |index: &ChunkIndex| ChunkId { vtree: id, index: *index, ..ChunkId::default() };
-        let (first, last) = (chunk(range.start()), chunk(range.end()));
+        let first = chunk(range.start());
+        let last = chunk(range.end());
         // The step runs into the next tree and skips its chunks, instead of searching all trees for one to merge.
         let is_excluded = |pg, stack| !(first..=last).contains(&stack) || !may_merge(pgs, pg, stack);
         let after = Some(just_before(first));

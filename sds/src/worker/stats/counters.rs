@@ -30,9 +30,12 @@ pub(crate) fn publish(
 ) {
     use crate::replication::RoleName;
     let mut roles = [0_u32; 3];
-    let (mut resync_chunks, mut joins) = (0_u64, 0);
+    let mut resync_chunks = 0_u64;
+    let mut joins = 0;
     let mut stuck = 0_u32;
-    let (mut first_stall, mut stalled_pgs, mut blocked_resyncs) = (None, 0_usize, Vec::new());
+    let mut first_stall = None;
+    let mut stalled_pgs = 0_usize;
+    let mut blocked_resyncs = Vec::new();
     for (pg, replica) in pgs.iter() {
         let status = replica.core.status();
         let full_holders = replica.core.full_holders().map(|device| ResyncStall::NoSpace { device });

@@ -24,7 +24,9 @@ fn allocations_per_round(fill: Option<u8>) -> Option<u64> {
     let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
     let files = FileConfig::default_layout(&directory.path().join("device"));
     let device = FileDevice::create(&files, geometry.front_bytes(), geometry.total_bytes(), false).unwrap();
-    let (cluster, uuid, meta) = (testing::CLUSTER, DeviceUuid::from_bytes([2; 16]), MemoryMeta::new());
+    let cluster = testing::CLUSTER;
+    let uuid = DeviceUuid::from_bytes([2; 16]);
+    let meta = MemoryMeta::new();
     let format = FormatConfig { cluster, sds: SdsId(1), uuid, journal_bytes: Some(0), self_contained: false };
     Store::format(&device, geometry, meta.as_ref(), &format).unwrap();
 

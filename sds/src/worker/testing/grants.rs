@@ -25,7 +25,8 @@ fn pair() -> [Worker; 2] {
         let (device, meta) = disk_with(n, UNITS);
         Worker::new(config_of(n, device, &meta).0, Arc::default(), mpsc::channel(1).1)
     });
-    let (pg, members) = (PgId::default(), workers.each_ref().map(|worker| worker.env.own));
+    let pg = PgId::default();
+    let members = workers.each_ref().map(|worker| worker.env.own);
     let config = CoreConfig {
         pg,
         epoch: Epoch(1),

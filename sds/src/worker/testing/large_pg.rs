@@ -32,7 +32,8 @@ impl Node {
     async fn new(n: u8, chunks: u64) -> Self {
         let (mut worker, reports) = worker_of(n, 1, chunks).await;
         let (sender, reads) = mpsc::unbounded_channel();
-        (worker.read_completions, worker.links.tap) = (sender, Some(Vec::new()));
+        worker.read_completions = sender;
+        worker.links.tap = Some(Vec::new());
         worker.pgs.get_or_create(worker.links.connected(), pg(0));
         Self { worker, reads, reports }
     }
@@ -79,7 +80,9 @@ async fn resync() -> (usize, usize) {
         node.worker.pgs.push(pg(0), Event::PeerConnected(peer));
         node.configure(members[0], vec![members[1]]);
     }
-    let (started, mut requested, mut copied) = (Instant::now(), 0, 0);
+    let started = Instant::now();
+    let mut requested = 0;
+    let mut copied = 0;
     while !matches!(nodes[0].reports.try_recv(), Ok(Report::Propose { .. })) {
         assert!(started.elapsed() < TIMEOUT, "{:?}", nodes[0].worker.pgs[&pg(0)].core.status());
         for from in [0, 1] {
@@ -119,7 +122,8 @@ async fn a_scrub_checks_every_chunk_once_and_many_in_one_tick() {
         Arc::make_mut(&mut node.worker.env.map).insert_pg(config);
         node.configure(own, Vec::new());
         node.worker.scrub.set_order(Some(ScrubOrder { pass: 1, bytes_per_second: 0 }));
-        let (counters, mut ticks) = (Arc::clone(&node.worker.env.counters), 0);
+        let counters = Arc::clone(&node.worker.env.counters);
+        let mut ticks = 0;
         while !counters.scrub_done.load(Ordering::Relaxed) {
             ticks += 1;
             assert!(ticks < CHUNKS / 2, "{} chunks are checked", counters.scrubbed_chunks.load(Ordering::Relaxed));

@@ -29,7 +29,9 @@ fn sources(dir: &Path, module: &[String]) -> Vec<(Vec<String>, String)> {
 fn paths(source: &str) -> Vec<Vec<String>> {
     let product = source.lines().take_while(|line| !(line.contains("mod ") && line.ends_with("tests {")));
     let code = product.map(|line| line.split("//").next().unwrap()).collect::<Vec<_>>().join("\n");
-    let (mut found, mut prefixes, mut path) = (Vec::new(), vec![String::new()], String::new());
+    let mut found = Vec::new();
+    let mut prefixes = vec![String::new()];
+    let mut path = String::new();
     for c in code.chars() {
         if c.is_alphanumeric() || "_:*".contains(c) {
             path.push(c);

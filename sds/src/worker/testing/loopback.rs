@@ -56,7 +56,8 @@ pub(crate) fn chunk(index: u64) -> ChunkId {
 }
 
 pub(crate) fn write_request(io: IoHeader, data: &[u8]) -> WriteRequest {
-    let (operation, low_water) = (OperationId(100 + io.session_sequence), OperationId(0));
+    let operation = OperationId(100 + io.session_sequence);
+    let low_water = OperationId(0);
     WriteRequest { io, operation, low_water, kind: WriteKind::Data, fua: false, checksums: Checksums::compute(0, data) }
 }
 
@@ -100,7 +101,9 @@ impl Fixture {
         config.opened_at = MonotonicTime::from_start(Duration::ZERO);
         config.busy_poll = Duration::ZERO;
         let has_ring = config.store.use_uring().is_ok();
-        let (own, counters, (commands, receiver)) = (config.own, Arc::<DeviceCounters>::default(), mpsc::channel(8));
+        let own = config.own;
+        let counters = Arc::<DeviceCounters>::default();
+        let (commands, receiver) = mpsc::channel(8);
         let mut worker = Worker::new(config, Arc::clone(&counters), receiver);
         // The PG has no configuration row, and would count as partially deleted.
         worker.stale_replicas =
@@ -140,7 +143,8 @@ impl Fixture {
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (theirs, _) = listener.accept().unwrap();
         [&ours, &theirs].iter().for_each(|stream| stream.set_nonblocking(true).unwrap());
-        let (oldest, newest) = (self.version, self.version);
+        let oldest = self.version;
+        let newest = self.version;
         let hello = Hello { oldest, newest, cluster: testing::CLUSTER, device: self.own.device, peer };
         let accepted = Accepted { stream: theirs.into(), hello, request_id: 1, leftover: BytesMut::new() };
         self.commands.send(Command::Accepted(accepted)).await.unwrap();
@@ -248,7 +252,8 @@ impl Client {
     pub(crate) fn encode(&mut self, index: u64, fill: Option<u8>) -> Vec<u8> {
         self.sequence += 1;
         let Self { session, sequence: id, ref key, .. } = *self;
-        let (volume, chunk) = (VolumeId(1), chunk(index));
+        let volume = VolumeId(1);
+        let chunk = chunk(index);
         let length = if fill.is_some() || index >= STORED { 4096 } else { self.read_length };
         let io = IoHeader { session, session_sequence: id, volume, pg: PG, epoch: EPOCH, chunk, offset: 0, length };
         let data = fill.map_or_else(Bytes::new, |fill| vec![fill; 4096].into());

@@ -43,7 +43,8 @@ pub(super) fn disk_of(n: u8) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 /// Returns an in-memory test disk of `units` allocation units, formatted for SDS `n`.
 pub(super) fn disk_with(n: u8, units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
     let geometry = Geometry { units, ..Geometry::for_size(1 << 30, 0).unwrap() };
-    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    let device = MemoryDevice::new(geometry.total_bytes());
+    let meta = MemoryMeta::new();
     Store::format(device.as_ref(), geometry, meta.as_ref(), &format_config(n, false)).unwrap();
     (device, meta)
 }
@@ -97,7 +98,8 @@ pub(super) fn store_config(n: u32) -> StoreConfig {
 
 /// Returns the data thread configuration for the open store of device `n` of SDS `n`.
 fn config_for(n: u8, (store, opened): (Store, OpenReport)) -> (WorkerConfig, mpsc::Receiver<Report>) {
-    let (cluster, sds) = (CLUSTER, SdsId(n.into()));
+    let cluster = CLUSTER;
+    let sds = SdsId(n.into());
     let own = Member { device: DeviceId(n.into()), sds, incarnation: opened.superblock.incarnation };
     let (reports, queue) = mpsc::channel(16);
     let config = WorkerConfig {

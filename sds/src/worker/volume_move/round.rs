@@ -223,7 +223,8 @@ mod tests {
         let tree = TreeInfo::try_from(Tree::new().to_message(VtreeId(1), PoolId(1), Revision(1))).unwrap();
         let moving =
             Move::from(&pb::TreeMove { volume_ids: vec![1], round: FIRST_THROTTLED_ROUND, ..Default::default() });
-        let (mut round, stack) = (MoveRound::from_map(None, &tree, &moving, 1), io(0).chunk);
+        let mut round = MoveRound::from_map(None, &tree, &moving, 1);
+        let stack = io(0).chunk;
         let mut writes_after = |outcome| {
             round.add(PgId::default(), stack, CopyStep::Layer(LayerId(0)));
             round.jobs.get_mut(&stack).unwrap().in_flight.insert(RequestId(1));

@@ -106,7 +106,8 @@ impl VolumeMoves {
 
     /// Starts the next copy step of each chunk stack that is ready. Returns the runs of zeros, which need no read.
     fn begin_steps(&mut self, cx: &mut MoveContext<'_>, round: &mut MoveRound) -> Vec<RequestId> {
-        let (now, mut zeros) = (cx.env.time(), Vec::new());
+        let now = cx.env.time();
+        let mut zeros = Vec::new();
         if (cx.env.pacer.is_paused() || now < self.paused_until) && !round.is_urgent() {
             return zeros;
         }
@@ -201,7 +202,8 @@ impl VolumeMoves {
         if frame.header.kind == FrameKind::Pause
             && let Ok(Pause { milliseconds }) = frame.message()
         {
-            (self.paused_until, self.has_work) = (env.time().plus(Duration::from_millis(milliseconds.into())), true);
+            self.paused_until = env.time().plus(Duration::from_millis(milliseconds.into()));
+            self.has_work = true;
             return;
         }
         let why =
@@ -333,12 +335,15 @@ mod tests {
         device.meta.set_manual_reads(true);
 
         let info = device.trees[&tree].to_message(tree, POOL, Default::default()).try_into().unwrap();
-        let (closed, copying) = (vec![0, first_round.0, second_round.0], vec![second_round.0]);
+        let closed = vec![0, first_round.0, second_round.0];
+        let copying = vec![second_round.0];
         let moving = Move::from(&pb::TreeMove { round: 2, closed, copying, ..Default::default() });
-        let (mut moves, mut round) = (VolumeMoves::default(), MoveRound::from_map(None, &info, &moving, PG_COUNT));
+        let mut moves = VolumeMoves::default();
+        let mut round = MoveRound::from_map(None, &info, &moving, PG_COUNT);
         round.pgs = (0..PG_COUNT).map(|index| PgId { pool: POOL, index: PgIndex(index) }).collect();
         round.next = Some(ChunkId { vtree: tree, ..ChunkId::default() });
-        let (reads, blocking_loads) = (device.meta.chunk_reads(), device.worker.store.stats().blocking_loads);
+        let reads = device.meta.chunk_reads();
+        let blocking_loads = device.worker.store.stats().blocking_loads;
         while round.next.is_some() {
             moves.list_stacks(device.worker.store.narrow(), &mut round);
             if device.meta.step_read() && device.poll_store() {

@@ -68,7 +68,8 @@ pub(in crate::worker) fn on_copy(
         Err((code, why)) => return cx.connections.refuse(connection, frame_request_id, code, why.to_owned()),
     };
     // A volume move's writes use the target tree's id as a pseudo volume id; no real volume has that number.
-    let (sdc, volume) = (ClientKey::MOVE, VolumeId(copy.chunk.vtree.0));
+    let sdc = ClientKey::MOVE;
+    let volume = VolumeId(copy.chunk.vtree.0);
     let extent = Extent { offset: copy.offset, length: copy.length };
     let request = requests.add(PendingRequest {
         connection,

@@ -112,7 +112,8 @@ impl Column {
         if width > self.width {
             let mut bytes = Vec::with_capacity((len + 1) * width);
             (0..len).for_each(|at| bytes.extend_from_slice(&self.get(at).to_le_bytes()[..width]));
-            (self.width, self.bytes) = (width, bytes);
+            self.width = width;
+            self.bytes = bytes;
         }
     }
 }
@@ -137,9 +138,11 @@ mod tests {
             bits in 0..=64_u32,
             steps in prop::collection::vec((0..8_u8, any::<usize>(), any::<u64>(), 0..8_u32), 1..200),
         ) {
-            let (mut column, mut model) = (Column::default(), Vec::new());
+            let mut column = Column::default();
+            let mut model = Vec::new();
             for (step, at, value, shift) in steps {
-                let (value, len) = (value.checked_shr(64 - bits + shift).unwrap_or(0), model.len());
+                let value = value.checked_shr(64 - bits + shift).unwrap_or(0);
+                let len = model.len();
                 match step {
                     0 if len > 0 => {
                         column.remove(at % len);

@@ -158,7 +158,8 @@ impl Store {
 
     /// Records that a chunk's row cannot be read. Returns `None` if the device cannot continue without it.
     pub(super) fn note_damage(&self, summary: ChunkSummary, problem: &str) -> Option<RowError> {
-        let (chunk, mut sets) = (summary.id, self.damage.sets());
+        let chunk = summary.id;
+        let mut sets = self.damage.sets();
         if !sets.damaged.contains(&chunk) {
             // Earlier releases know neither marks nor replacements, and damage in RocksDB is not confined to a row.
             if !self.superblock.self_contained || sets.damaged.len() >= MAX_DAMAGED {

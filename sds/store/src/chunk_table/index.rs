@@ -124,7 +124,8 @@ impl Leaf {
             Bound::Excluded(from) => id <= from,
             Bound::Unbounded => false,
         };
-        let (mut low, mut high) = (0, self.len);
+        let mut low = 0;
+        let mut high = self.len;
         while low < high {
             let middle = low.midpoint(high);
             if is_before(self.id(middle)) { low = middle + 1 } else { high = middle }

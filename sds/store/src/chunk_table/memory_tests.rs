@@ -32,18 +32,22 @@ const DIRECTORY_BYTES: u64 = 18;
 
 /// Returns the memory for a TiB on a device that has a position in every PG, when no two rows are alike.
 fn bytes_for_a_tib(scheme: Scheme) -> u64 {
-    let (mut random, width) = (ChaCha8Rng::seed_from_u64(1), 256 / scheme.data_shards() as u32);
+    let mut random = ChaCha8Rng::seed_from_u64(1);
+    let width = 256 / scheme.data_shards() as u32;
     let summary = |id| {
         let plain = ChunkSummary::of(id, PgId { pool: PoolId(1), index: pg_of_stack(id, PGS) }, &Stable::default());
         ChunkSummary { state: ChunkState::At(Version::ZERO), upper_layers: 1, top: LayerId(1), mask: 1, ..plain }
     };
-    let (mut rows, mut shards) = (Vec::new(), std::collections::BTreeMap::new());
+    let mut rows = Vec::new();
+    let mut shards = std::collections::BTreeMap::new();
     for index in (0..VOLUME_CHUNKS).map(ChunkIndex) {
         let id = ChunkId { vtree: VtreeId(9), layer: LayerId(0), index };
         *shards.entry(shard_stack_of(id)).or_insert(0_u32) += 1;
         if pg_of(id.vtree, index, PGS).0 as usize % scheme.total_shards() <= scheme.parity_shards() {
-            let (epoch, sequence) = (Epoch(random.random_range(1..200)), Sequence(random.random_range(0..1 << 30)));
-            let (state, local) = (ChunkState::At(Version { epoch, sequence }), random.random_range(0..4));
+            let epoch = Epoch(random.random_range(1..200));
+            let sequence = Sequence(random.random_range(0..1 << 30));
+            let state = ChunkState::At(Version { epoch, sequence });
+            let local = random.random_range(0..4);
             let coded = 256 - random.random_range(0..4_u32);
             let stripes = StripeCounts {
                 headers: 1,
@@ -57,7 +61,9 @@ fn bytes_for_a_tib(scheme: Scheme) -> u64 {
     }
     for (id, count) in shards {
         let stripes = StripeCounts { headers: count, ..StripeCounts::default() };
-        let (upper_blocks, top, mask) = (count * width, LayerId(count), (1 << count.min(31)) - 1);
+        let upper_blocks = count * width;
+        let top = LayerId(count);
+        let mask = (1 << count.min(31)) - 1;
         rows.push(ChunkSummary { upper_blocks, upper_layers: count, top, mask, stripes, ..summary(id) });
     }
     let mut index = SummaryIndex::default();

@@ -133,7 +133,8 @@ impl Store {
         range: impl RangeBounds<ChunkId>,
         filter: ChunkFilter,
     ) -> impl Iterator<Item = ChunkSummary> {
-        let (table, range) = (&self.chunks, (range.start_bound().cloned(), range.end_bound().cloned()));
+        let table = &self.chunks;
+        let range = (range.start_bound().cloned(), range.end_bound().cloned());
         let mut idle = table.index.range(range, filter).peekable();
         let busy = table.busy.range((range.0, Bound::Unbounded)).copied();
         let mut busy = busy.take_while(move |id| range.contains(id)).peekable();

@@ -216,7 +216,8 @@ impl Store {
     fn load_through_ring(&mut self, id: ChunkId) -> Option<bool> {
         let own = self.databases.own.as_ref().filter(|_| self.pager.has_ring && self.superblock.self_contained)?;
         let place = own.place_of(MetaTable::Chunks, &row_key(id))?;
-        let ((offset, length), pager) = (place.blocks(), &mut self.pager);
+        let (offset, length) = place.blocks();
+        let pager = &mut self.pager;
         let started = self.device.start_read(offset, length, ReadTag::new(ReadKind::Row, pager.in_ring.vacant_key()));
         if matches!(started, Started::Refused) {
             return None;
@@ -234,7 +235,8 @@ impl Store {
     /// row from one that has moved.
     pub(crate) fn on_row_read(&mut self, key: usize, blocks: Data) {
         let (id, serial, place) = self.pager.in_ring.remove(key);
-        let (blocks, own) = (blocks.and_then(Result::ok), self.databases.own.as_ref());
+        let blocks = blocks.and_then(Result::ok);
+        let own = self.databases.own.as_ref();
         if let Some(row) = own.zip(blocks.as_ref()).and_then(|(own, blocks)| own.row_at(&place, blocks)) {
             if self.poison().is_none() && self.receive_row(id, serial, Ok(Some(Stable::decode_row(row)))) {
                 self.chunks.cache.keep_arrived(id);
@@ -254,7 +256,8 @@ impl Store {
             pager.read_ahead += 1;
             pager.read_ahead_bytes += bytes;
         }
-        let (results, sender) = (Arc::clone(&pager.results), self.sender.clone());
+        let results = Arc::clone(&pager.results);
+        let sender = self.sender.clone();
         let done = move |row| {
             let row = decode(row);
             let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);

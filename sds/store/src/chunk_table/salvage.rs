@@ -66,7 +66,8 @@ impl Salvage {
         let Some(chunk) = self.0.get_mut(&record.chunk) else { return true };
         chunk.is_replaced |= record.drops_content();
         planted!(ReplayWithoutRow => chunk.is_replaced = true);
-        (chunk.summary, chunk.pg) = (None, Some(record.pg));
+        chunk.summary = None;
+        chunk.pg = Some(record.pg);
         match record.kind {
             Kind::Write | Kind::Fix | Kind::SetVersion => chunk.state = ChunkState::At(record.version),
             Kind::MarkUnsynced => chunk.state = ChunkState::Unsynced,

@@ -105,7 +105,9 @@ impl Header {
         if format != FORMAT {
             return Err(CodecError::BadTag { what: "chunk index format", value: format.into() });
         }
-        let (snapshot, segments, first_delta) = (reader.get()?, reader.get()?, reader.get()?);
+        let snapshot = reader.get()?;
+        let segments = reader.get()?;
+        let first_delta = reader.get()?;
         let header = Self { snapshot, segments, first_delta, next_delta: reader.get()?, last_record: reader.get()? };
         reader.finish()?;
         Ok(header)
@@ -143,7 +145,8 @@ impl SavedIndex {
         planted!(IgnoreStamp => let is_current = true);
         let Some(header) = get(Key::Header)?.filter(|_| is_current) else { return Ok(None) };
         let header = Header::decode(&header).map_err(codec("chunk index header"))?;
-        let (mut index, mut log_cost) = (SummaryIndex::default(), 0);
+        let mut index = SummaryIndex::default();
+        let mut log_cost = 0;
         let segments = (0..header.segments).map(|position| Key::segment(header.snapshot, position));
         read_leaves(meta, device, &Key::Segment.with(&header.snapshot.to_be_bytes()), segments, |leaf| {
             index.push_leaf(leaf)
@@ -164,7 +167,9 @@ impl SavedIndex {
         device: DeviceUuid,
         unreadable: &mut Vec<ChunkId>,
     ) -> Result<(Self, SummaryIndex, SlotToggles), OpenError> {
-        let (mut saved, mut index, mut slots) = (Self::default(), SummaryIndex::default(), SlotToggles::default());
+        let mut saved = Self::default();
+        let mut index = SummaryIndex::default();
+        let mut slots = SlotToggles::default();
         let mut add = |key: &[u8], row: &[u8]| {
             let id = chunk_of_key(key).ok_or_else(|| inconsistent(format!("chunk key {key:?}")))?;
             if row.is_empty() {
@@ -251,11 +256,13 @@ impl SavedIndex {
             let number = self.header.snapshot + 1;
             batch.deleted.push((MetaTable::Index, Key::segment(number, 0)..Key::segment(number + 1, 0)));
             planted!(KeepInterruptedSnapshot => batch.deleted.clear());
-            let (first_delta, obsolete_cost) = (self.header.next_delta, self.log_cost);
+            let first_delta = self.header.next_delta;
+            let obsolete_cost = self.log_cost;
             self.next = Some(NextSnapshot { from: Bound::Unbounded, segments: 0, first_delta, obsolete_cost });
         }
         changed.sort_unstable_by_key(|summary| summary.id);
-        let (mut delta, mut row) = (Leaf::default(), Vec::new());
+        let mut delta = Leaf::default();
+        let mut row = Vec::new();
         changed.into_iter().for_each(|summary| delta.insert(delta.len(), summary));
         delta.encode(&mut row);
         batch.rows.push((MetaTable::Index, Key::delta(self.header.next_delta), Some(row)));
@@ -296,7 +303,8 @@ pub(crate) fn invalidation() -> Batch {
 /// Encodes whole leaves with at least `summaries` chunks, or all that are left, and advances `from` past them. Returns
 /// `None` at the end of the index.
 fn next_segment(index: &SummaryIndex, from: &mut Bound<ChunkId>, summaries: usize) -> Option<Vec<u8>> {
-    let (mut row, mut count) = (Vec::new(), 0);
+    let mut row = Vec::new();
+    let mut count = 0;
     for leaf in index.copy_leaves(*from) {
         leaf.encode(&mut row);
         *from = Bound::Excluded(leaf.id(leaf.len() - 1));

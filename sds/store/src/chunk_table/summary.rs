@@ -94,7 +94,9 @@ impl ChunkSummary {
     /// Returns the summary of a damaged chunk whose space was freed. It may have data in any layer, so every query
     /// turns to its row, and fails.
     pub(super) fn given_up(id: ChunkId, pg: PgId, state: ChunkState) -> Self {
-        let (top, mask, stripes) = (LayerId(u32::MAX), 1 << OLDER, StripeCounts::default());
+        let top = LayerId(u32::MAX);
+        let mask = 1 << OLDER;
+        let stripes = StripeCounts::default();
         Self {
             id,
             pg,

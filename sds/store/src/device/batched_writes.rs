@@ -96,7 +96,8 @@ impl Context {
         let pointers: Vec<_> = requests.iter_mut().map(ptr::from_mut).collect();
         // SAFETY: the requests and their buffers are borrowed until the loop below has reaped all that were submitted.
         let submitted = unsafe { libc::syscall(libc::SYS_io_submit, self.0, pointers.len(), pointers.as_ptr()) };
-        let (mut running, mut results) = (usize::try_from(submitted).unwrap_or(0), vec![0; writes.len()]);
+        let mut running = usize::try_from(submitted).unwrap_or(0);
+        let mut results = vec![0; writes.len()];
         let mut events = [Event::default(); DEPTH];
         while running > 0 {
             let forever = ptr::null::<libc::timespec>();

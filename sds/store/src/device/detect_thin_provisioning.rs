@@ -168,7 +168,8 @@ mod tests {
                 return None;
             }
             let dir = tempfile::tempdir().unwrap();
-            let (image, at) = (dir.path().join("image"), dir.path().join("fs"));
+            let image = dir.path().join("image");
+            let at = dir.path().join("fs");
             File::create(&image).unwrap().set_len(400 * MIB).unwrap();
             std::fs::create_dir(&at).unwrap();
             assert!(Command::new(make[0]).args(&make[1..]).arg(&image).status().unwrap().success());
@@ -220,7 +221,8 @@ mod tests {
     fn a_device_on_a_full_btrfs_can_be_written_again() {
         let Some(mounted) = Mounted::new(&["mkfs.btrfs", "-q"]) else { return };
         assert_eq!(directory_risk(mounted.path("x").parent().unwrap()).unwrap(), None);
-        let (ours, others) = (mounted.path("device"), mounted.path("others"));
+        let ours = mounted.path("device");
+        let others = mounted.path("others");
         device(&ours);
         assert_eq!(device_risk(&ours).unwrap(), None);
         std::fs::write(&others, vec![7; 64 * MIB as usize]).unwrap();
@@ -247,7 +249,9 @@ mod tests {
 
     #[test]
     fn copy_on_write_file_systems_are_detected() {
-        let (tmpfs, overlayfs, ext4) = (0x0102_1994, 0x794c_7630, 0xef53);
+        let tmpfs = 0x0102_1994;
+        let overlayfs = 0x794c_7630;
+        let ext4 = 0xef53;
         for magic in [tmpfs, overlayfs, ext4, XFS] {
             assert_eq!(file_system_risk(magic, false), None, "{magic:x}");
         }

@@ -242,7 +242,8 @@ mod tests {
             return;
         }
         // More writes than a batch holds, and one that exceeds a huge page. Descending, and each in two pieces.
-        let (bytes, mut end) = (pattern(4 << 20), 4 << 20);
+        let bytes = pattern(4 << 20);
+        let mut end = 4 << 20;
         let lengths = std::iter::repeat_n(ALIGNMENT, 256).chain([3 << 20]);
         let pieces = lengths.map(|length| {
             end -= length;

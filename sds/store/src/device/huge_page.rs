@@ -37,7 +37,8 @@ impl HugePage {
         if setting("enabled")?.contains("[never]") || setting("hpage_pmd_size")?.trim().parse() != Ok(HUGE_PAGE_BYTES) {
             return None;
         }
-        let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: a new anonymous mapping at an address of the kernel's choice overlaps no existing memory.
         let start = unsafe { libc::mmap(ptr::null_mut(), MAPPED_BYTES, access, flags, -1, 0) };
         let mut page = (start != libc::MAP_FAILED).then(|| Self(start.cast()))?;

@@ -49,7 +49,8 @@ impl PhysicalDisk {
     }
 
     fn read(dir: &Path) -> Option<Self> {
-        let (vendor, model) = (attribute(dir, "device/vendor"), attribute(dir, "device/model"));
+        let vendor = attribute(dir, "device/vendor");
+        let model = attribute(dir, "device/model");
         // libata calls every vendor ATA, and virtio has a number there.
         let has_vendor = !["", "ATA"].contains(&vendor.as_str()) && !model.is_empty();
         // SCSI and SATA have the serial number in a page of vital product data, after a header of 4 bytes.

@@ -50,7 +50,8 @@ impl<J: Send + 'static> IoThreadPool<J> {
         });
         let mut lane = Self { queue: Arc::clone(&queue), threads: Vec::with_capacity(threads) };
         for number in 0..threads {
-            let (queue, execute) = (Arc::clone(&queue), execute.clone());
+            let queue = Arc::clone(&queue);
+            let execute = execute.clone();
             let body = move || {
                 while let Some(job) = queue.next() {
                     execute(job);
@@ -137,7 +138,8 @@ mod tests {
     fn all_the_reads_that_a_stalled_disk_can_be_sent_are_queued_without_blocking() {
         const READS: usize = 8 * 7_168;
         let shared = Arc::new((RwLock::new(()), AtomicUsize::new(0)));
-        let (stall, worker) = (shared.0.write().unwrap(), Arc::clone(&shared));
+        let stall = shared.0.write().unwrap();
+        let worker = Arc::clone(&shared);
         let read = move |()| {
             let _running = worker.0.read().unwrap();
             worker.1.fetch_add(1, Ordering::Relaxed);

@@ -23,7 +23,9 @@ impl Store {
             Bound::Included(stack) | Bound::Excluded(stack) => first_chunk_of_window(stack),
             Bound::Unbounded => ChunkId::default(),
         };
-        let (mut found, mut end, mut window) = (Vec::new(), None, None);
+        let mut found = Vec::new();
+        let mut end = None;
+        let mut window = None;
         for (examined, summary) in self.summaries(from.., ChunkFilter::Pg(pg)).enumerate() {
             let stack = shard_stack_of(summary.id);
             let first = first_stack_of_window(stack);

@@ -63,7 +63,8 @@ impl Store {
         shard: Shard,
         keep: usize,
     ) -> Result<Ticket, ApplyError> {
-        let (Shard { position, data, checksums }, id) = (shard, header.id());
+        let Shard { position, data, checksums } = shard;
+        let id = header.id();
         let bad = ApplyError::BadShard { chunk, id };
         let is_valid = header.block_size() == BlockSize::STANDARD
             && header.digest(position) == Some(shard_digest(&checksums))
@@ -72,9 +73,11 @@ impl Store {
         if self.pgs.get(&pg).is_some_and(|pg| pg.dropping) {
             return Err(ApplyError::Dropping { pg });
         }
-        let (pg, stack) = (shard_pg(pg), shard_stack_of(chunk));
+        let pg = shard_pg(pg);
+        let stack = shard_stack_of(chunk);
         let shards = self.shards_to_change(pg, stack)?;
-        let (present, count) = (find(shards, chunk, id), shards.len());
+        let present = find(shards, chunk, id);
+        let count = shards.len();
         if present.is_some_and(|present| present.position != position || present.header != header) {
             return Err(bad);
         }
@@ -104,9 +107,11 @@ impl Store {
         id: StripeId,
         offsets: Option<BlockRange>,
     ) -> Result<(ShardPosition, Read), ReadError> {
-        let (stack, missing) = (shard_stack_of(chunk), || ReadError::NoShard { chunk, id });
+        let stack = shard_stack_of(chunk);
+        let missing = || ReadError::NoShard { chunk, id };
         let shard = find(self.load_shards(stack)?, chunk, id).ok_or_else(missing)?;
-        let (layer, position) = (shard.layer, shard.position);
+        let layer = shard.layer;
+        let position = shard.position;
         let offsets = offsets.or(BlockRange::new(0, shard.header.width()));
         let read = offsets.and_then(|offsets| self.read_of_layer(stack, layer, offsets));
         Ok((position, read.ok_or_else(missing)?))
@@ -117,7 +122,8 @@ impl Store {
     /// # Errors
     /// [`ApplyError::DamagedShards`], among others. The store is unchanged on error.
     pub fn delete_shard(&mut self, pg: PgId, chunk: ChunkId, id: StripeId) -> Result<Option<Ticket>, ApplyError> {
-        let (pg, stack) = (shard_pg(pg), shard_stack_of(chunk));
+        let pg = shard_pg(pg);
+        let stack = shard_stack_of(chunk);
         let shards = self.shards_to_change(pg, stack)?;
         let Some(layer) = find(shards, chunk, id).map(|shard| shard.layer) else { return Ok(self.newest_pending(pg)) };
         let mut record = Record::new(Kind::Remove, pg, stack);
@@ -156,7 +162,8 @@ impl Store {
         if let Some(poison) = self.poison() {
             return Err(poison.clone());
         }
-        let (mut page, mut last) = (ShardPage::default(), None);
+        let mut page = ShardPage::default();
+        let mut last = None;
         for (listed, stack) in self.shard_stacks(pg, range).enumerate() {
             if last.is_some() && (listed >= limit || page.shards.len() >= PAGE_SHARDS) {
                 page.end = last;

@@ -145,7 +145,8 @@ impl Wire for Stripes {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let mut stripes = Self::default();
         for _ in 0..count(reader)? {
-            let (layer, header): (LayerId, _) = (reader.get()?, decode_header(reader)?);
+            let layer: LayerId = reader.get()?;
+            let header = decode_header(reader)?;
             let blocks = BlockBitmap::from_words([reader.get()?, reader.get()?, reader.get()?, reader.get()?]);
             let checksums = reader.take(4 * blocks.len())?.as_chunks().0.iter().copied().map(Checksum::from_le_bytes);
             let coded = CodedBlocks { header, blocks, checksums: checksums.collect() };
@@ -155,7 +156,9 @@ impl Wire for Stripes {
             stripes.coded.push(CodedRun { layer, coded });
         }
         for _ in 0..count(reader)? {
-            let (layer, header, chunk) = (reader.get()?, decode_header(reader)?, reader.get()?);
+            let layer = reader.get()?;
+            let header = decode_header(reader)?;
+            let chunk = reader.get()?;
             let position = ShardPosition::new(reader.get()?);
             if header.digest(position).is_none() {
                 return Err(CodecError::BadTag { what: "position of a shard", value: position.index() as u64 });

@@ -58,7 +58,8 @@ impl UsageTable {
     }
 
     fn change(&mut self, summary: &ChunkSummary, apply: fn(u64, u64) -> u64) {
-        let (usage, total) = (summary.usage(), self.0.entry(summary.pg).or_default());
+        let usage = summary.usage();
+        let total = self.0.entry(summary.pg).or_default();
         let [local, coded, blocks, widths] =
             [usage.local_blocks, usage.coded_blocks, usage.stripe_blocks, usage.stripe_widths].map(u64::from);
         *total = PgUsage {
@@ -88,7 +89,8 @@ fn local_width(summary: &ChunkSummary, scheme: Scheme) -> u64 {
     }
     let overwrites = usage.local_blocks.min(usage.stripe_blocks.saturating_sub(usage.coded_blocks));
     let layers = summary.upper_layer_count() + u32::from(summary.may_have(LayerId(0)));
-    let (new, uncoded_layers) = (usage.local_blocks - overwrites, layers.saturating_sub(summary.stripe_count()));
+    let new = usage.local_blocks - overwrites;
+    let uncoded_layers = layers.saturating_sub(summary.stripe_count());
     u64::from(overwrites) * PARTS / scheme.data_shards() as u64
         + settled_blocks(scheme, new.into(), uncoded_layers.into()) * PARTS / scheme.total_shards() as u64
 }

@@ -93,7 +93,9 @@ impl Store {
     pub fn apply_coded(&mut self, write: CodedWrite) -> Result<Ticket, ApplyError> {
         self.check_order(Kind::Write, write.pg, write.chunk, write.version)?;
         let mut record = Record::new(Kind::Write, write.pg, stack_of(write.chunk));
-        (record.version, record.watermark, record.volatility) = (write.version, write.watermark, write.volatility);
+        record.version = write.version;
+        record.watermark = write.watermark;
+        record.volatility = write.volatility;
         record.put_coded(vec![CodedRun { layer: write.chunk.layer, coded: write.coded }])?;
         if let Some(origin) = write.origin {
             // A seal replaces mappings and must work on a full device (E18), but this write may add to the rows.

@@ -207,7 +207,8 @@ impl Store {
         let Some(active) = &mut self.checkpoint.active else { return };
         if !active.in_flight {
             let slice_blocks = active.pace.slice_blocks(pressure);
-            let (mut writes, mut total) = (Vec::new(), 0);
+            let mut writes = Vec::new();
+            let mut total = 0;
             for _ in 0..active.writes.len() {
                 if total >= slice_blocks {
                     break;
@@ -257,7 +258,8 @@ impl Store {
     }
 
     fn start_checkpoint(&mut self) {
-        let (used, bytes) = (self.ring.used(), self.ring.usable());
+        let used = self.ring.used();
+        let bytes = self.ring.usable();
         let checkpoint = &mut self.checkpoint;
         checkpoint.idle &= used > bytes / 64;
         let due = checkpoint.is_urgent() || used > bytes / 2 || self.has_many_unsaved_rows();
@@ -279,7 +281,9 @@ impl Store {
             slots: Vec::new(),
             tail: self.ring.tail,
         };
-        let (mut bytes, mut summaries, mut slots) = (0, Vec::new(), SlotToggles::default());
+        let mut bytes = 0;
+        let mut summaries = Vec::new();
+        let mut slots = SlotToggles::default();
         for _ in 0..self.checkpoint.round_keys(pressure) {
             if bytes + slots.bytes() >= ROUND_BYTES {
                 break;

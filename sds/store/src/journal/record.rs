@@ -180,10 +180,13 @@ impl UpperChanges {
 
     /// Decodes everything but the runs' data. Also returns, for each run, whether it has data.
     fn decode(reader: &mut Reader<'_>) -> Result<(Self, Vec<bool>), CodecError> {
-        let (mut above, mut has_data) = (Self::default(), Vec::new());
+        let mut above = Self::default();
+        let mut has_data = Vec::new();
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
-            let (layer, first, count, what): (LayerId, u16, u16, u8) =
-                (reader.get()?, reader.get()?, reader.get()?, reader.get()?);
+            let layer: LayerId = reader.get()?;
+            let first: u16 = reader.get()?;
+            let count: u16 = reader.get()?;
+            let what: u8 = reader.get()?;
             let run =
                 Run { blocks: range(first, count)?, data: None, checksums: reader.list(BLOCKS_PER_CHUNK as usize)? };
             above.runs.push(LayerRun { layer, run, is_zero_marker: what == 1 });
@@ -196,7 +199,9 @@ impl UpperChanges {
             return Err(CodecError::BadTag { what: "number of block slots", value: above.slots.len() as u64 });
         }
         for _ in 0..bounded(reader, MAX_LAYER_RUNS)? {
-            let (from, into, end): (LayerId, u32, u16) = (reader.get()?, reader.get()?, reader.get()?);
+            let from: LayerId = reader.get()?;
+            let into: u32 = reader.get()?;
+            let end: u16 = reader.get()?;
             planted!(NarrowLayer => let into = into.cast_signed().max(-1).cast_unsigned());
             above.merges.push(Merge { from, into: (into != NO_LAYER).then_some(LayerId(into)), end });
         }
@@ -364,7 +369,8 @@ impl Record {
         }
         let body = payload.split_to(length).slice(4..);
         let mut reader = Reader::new(&body);
-        let (tag, placed): (u8, u8) = (reader.get()?, reader.get()?);
+        let tag: u8 = reader.get()?;
+        let placed: u8 = reader.get()?;
         let bad = || CodecError::BadTag { what: "journal record", value: tag.into() };
         let flags = HAS_MOVE | if tag & HAS_UPPER_LAYERS != 0 { HAS_UPPER_LAYERS | HAS_STRIPES } else { 0 };
         let kind = Kind::ALL.into_iter().find(|kind| *kind as u8 == tag & !flags).ok_or_else(bad)?;
@@ -376,7 +382,9 @@ impl Record {
         record.volatility = reader.get()?;
         let mut has_data = Vec::new();
         for _ in 0..bounded(&mut reader, BLOCKS_PER_CHUNK as usize)? {
-            let (first, count, data): (u16, u16, u8) = (reader.get()?, reader.get()?, reader.get()?);
+            let first: u16 = reader.get()?;
+            let count: u16 = reader.get()?;
+            let data: u8 = reader.get()?;
             record.runs.push(Run {
                 blocks: range(first, count)?,
                 data: None,

@@ -119,7 +119,8 @@ impl Recovery<'_> {
         }
         let last = replay.maxima.group.min(replay.next.sequence - 1);
         progress.check_journal(last, superblock.metadata_name()).map_err(incomplete)?;
-        (recovered.head, recovered.unreadable) = (replay.next, replay.unreadable);
+        recovered.head = replay.next;
+        recovered.unreadable = replay.unreadable;
         let Recovered { salvage, chunks, pgs, .. } = &mut recovered;
         // Without its row and its summary, a chunk's PG is known only if the device has a single pool.
         let only_pool = self.splits.last().filter(|split| pgs.keys().all(|pg| pg.pool == split.into.pool));
@@ -127,7 +128,8 @@ impl Recovery<'_> {
         let salvaged = std::mem::take(salvage).finish(chunks, &mut marks, pg_of, self.may_give_up);
         let is_damaged = |id| chunks.cache.get(&id).is_none() && chunks.index.get(id).is_some();
         let damage = Damage::new(marks.into_keys().collect(), is_damaged);
-        (recovered.salvaged, recovered.damage) = (salvaged.map_err(incomplete)?, damage);
+        recovered.salvaged = salvaged.map_err(incomplete)?;
+        recovered.damage = damage;
         (recovered.space, recovered.packed) = self.build_allocators(&recovered)?;
         Ok(recovered)
     }
@@ -138,7 +140,8 @@ impl Recovery<'_> {
         trusts_index: bool,
         marks: &BTreeMap<ChunkId, ChunkSummary>,
     ) -> Result<Recovered, OpenError> {
-        let (meta, uuid) = (self.meta, self.superblock.uuid);
+        let meta = self.meta;
+        let uuid = self.superblock.uuid;
         let saved = if trusts_index { SavedIndex::load(meta, uuid, progress)? } else { None };
         let mut unreadable = Vec::new();
         let (saved_index, index, rebuilt) = match saved {
@@ -157,7 +160,8 @@ impl Recovery<'_> {
                 Salvage::new(meta, uuid, unreadable, known)
             }
         };
-        let (mut pgs, mut last) = (BTreeMap::new(), saved_index.last_record().max(self.splits.newest_record()));
+        let mut pgs = BTreeMap::new();
+        let mut last = saved_index.last_record().max(self.splits.newest_record());
         for (key, row) in meta.rows(uuid, MetaTable::Pgs)? {
             let (record, table) = Operations::decode_row(&row).map_err(codec("placement group row"))?;
             last = record.max(last);
@@ -194,7 +198,9 @@ impl Recovery<'_> {
         for (chunk, saved_slots) in chunks.cache.changed() {
             toggles.toggle_difference(saved_slots, &chunk.stable.slots());
         }
-        let (mut units, mut packed, mut used_slots) = (Vec::new(), SlotAllocator::default(), 0);
+        let mut units = Vec::new();
+        let mut packed = SlotAllocator::default();
+        let mut used_slots = 0;
         let add = |unit, used: BlockSet| {
             units.push(unit);
             used_slots += used.len() as u64;
@@ -254,7 +260,8 @@ impl Recovered {
             if self.chunks.cache.get(&record.chunk).is_some_and(|chunk| number > chunk.stable.record) {
                 self.chunks.change(record.chunk, |chunk| {
                     chunk.stable.apply(record, placed, number, &mut Vec::new());
-                    (chunk.pg, chunk.claimed) = (id, chunk.stable.has_base());
+                    chunk.pg = id;
+                    chunk.claimed = chunk.stable.has_base();
                 });
                 self.dirty.mark(DirtyKey::Chunk(record.chunk), at);
             }

@@ -212,9 +212,15 @@ impl Header {
     fn fields(bytes: &[u8]) -> Result<(u32, Self), CodecError> {
         let mut reader = Reader::new(bytes);
         let crc = reader.get()?;
-        let (payload_crc, uuid, generation, incarnation) = (reader.get()?, reader.get()?, reader.get()?, reader.get()?);
-        let (sequence, lsn) = (reader.get()?, reader.get()?);
-        let (payload_bytes, records, first_record) = (reader.get()?, reader.get()?, reader.get()?);
+        let payload_crc = reader.get()?;
+        let uuid = reader.get()?;
+        let generation = reader.get()?;
+        let incarnation = reader.get()?;
+        let sequence = reader.get()?;
+        let lsn = reader.get()?;
+        let payload_bytes = reader.get()?;
+        let records = reader.get()?;
+        let first_record = reader.get()?;
         let batches = reader.get()?;
         let payload_hash = reader.get()?;
         let at = Position { lsn, sequence };
@@ -306,7 +312,8 @@ impl<'a> Replay<'a> {
 
     /// Returns the next group commit to replay, or `None` at the end of the journal.
     pub(crate) fn next_group(&mut self) -> Result<Option<JournalGroup>, OpenError> {
-        let (ring, mut is_hidden) = (self.superblock.geometry.journal_bytes, false);
+        let ring = self.superblock.geometry.journal_bytes;
+        let mut is_hidden = false;
         for lsn in [self.next.lsn, self.next.lsn.next_multiple_of(ring)] {
             let at = Position { lsn, sequence: self.next.sequence };
             match self.group_at(at)? {
@@ -350,7 +357,8 @@ impl<'a> Replay<'a> {
         if !is_whole {
             return Ok(Found::Nothing);
         }
-        let (records, first_record) = (header.records, header.first_record);
+        let records = header.records;
+        let first_record = header.first_record;
         Ok(Found::Group(JournalGroup { at, payload: payload.freeze(), records, first_record }))
     }
 

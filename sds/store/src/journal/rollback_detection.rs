@@ -133,8 +133,9 @@ impl Store {
     /// Records the journal's position in the metadata database if it has advanced, for rollback detection. Runs about
     /// once a second, from [`Self::housekeeping`].
     pub(crate) fn record_journal_progress(&self) {
-        let (generation, batches, group) =
-            (self.superblock.generation, self.progress.committed(), self.durable_group());
+        let generation = self.superblock.generation;
+        let batches = self.progress.committed();
+        let group = self.durable_group();
         if self.superblock.self_contained {
             self.databases.update_witness(self.superblock.uuid, ProgressRecord { generation, batches, group });
         } else if self.poison().is_none() && group > self.progress.recorded_group.load(Ordering::Relaxed) {

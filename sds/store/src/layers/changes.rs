@@ -211,7 +211,9 @@ impl Store {
         after: Option<ChunkId>,
         limit: usize,
     ) -> Result<Option<ChunkId>, ApplyError> {
-        let (mut last, mut scanned, mut candidates) = (after, 0, Vec::new());
+        let mut last = after;
+        let mut scanned = 0;
+        let mut candidates = Vec::new();
         while scanned < limit {
             let from = last.map_or(Bound::Unbounded, Bound::Excluded);
             let mut rest = self.summaries((from, Bound::Unbounded), ChunkFilter::All).peekable();
@@ -220,7 +222,8 @@ impl Store {
             let Some(ChunkId { vtree, .. }) = last else { break };
             let Some(tree) = trees(vtree).filter(|tree| !tree.retired.is_empty()) else { continue };
             for summary in rest.take_while(|summary| summary.id.vtree == vtree).take(limit - scanned) {
-                (last, scanned) = (Some(summary.id), scanned + 1);
+                last = Some(summary.id);
+                scanned += 1;
                 let may_merge = summary.layers().is_none_or(|all| tree.next_merge(&all, summary.id.index).is_some());
                 let dropping = self.pgs.get(&summary.pg).is_some_and(|pg| pg.dropping);
                 let is_synced = matches!(summary.state, ChunkState::At(_));
@@ -270,7 +273,8 @@ impl Store {
     /// If the chunk's row cannot be read.
     pub fn sums(&self, stack: ChunkId, tree: &Tree) -> Result<Vec<LayerSums>, RowError> {
         let Some(entry) = self.row(stack)? else { return Ok(Vec::new()) };
-        let (all, live) = (merged(&entry, stack, tree), |layer| live_number(tree, layer));
+        let all = merged(&entry, stack, tree);
+        let live = |layer| live_number(tree, layer);
         let local =
             all.checksums.as_ref().map(|sums| all.written.iter().map(|block| sums[usize::from(block)]).collect());
         let (written, sums) = all.with_coded(LayerId(0), all.written, local.unwrap_or_default());
@@ -350,7 +354,8 @@ impl Store {
             self.packed.add(unit);
         }
         self.update_reserved_units();
-        let (is_new, mut fresh) = (missing == slots.len(), Vec::with_capacity(missing));
+        let is_new = missing == slots.len();
+        let mut fresh = Vec::with_capacity(missing);
         // A run that is all new bypasses the journal as a whole, so it is not split.
         if let [change] = above.runs.as_slice()
             && let Some(middle) =
@@ -370,7 +375,8 @@ impl Store {
                 slots[middle.clone()].iter_mut().zip(&granules).for_each(|(slot, granule)| *slot = Some(*granule));
                 fresh.extend(granules);
                 let parts = change.run.split(middle).into_iter().map(|run| LayerRun { run, ..*change }).collect();
-                (above.runs, above.is_fresh) = (parts, true);
+                above.runs = parts;
+                above.is_fresh = true;
             }
         }
         if missing >= LARGE_BLOCKS && is_new && above.runs.len() == 1 && !above.is_fresh {
@@ -383,7 +389,8 @@ impl Store {
                 stretch = self.packed.allocate_contiguous(missing);
             }
             if !stretch.is_empty() {
-                (above.slots, above.is_fresh) = (stretch.clone(), true);
+                above.slots = stretch.clone();
+                above.is_fresh = true;
                 self.update_reserved_units();
                 return Ok(stretch);
             }
@@ -443,7 +450,8 @@ impl Stable {
         for lower in
             layers.take_while(|lower| lower.number < layer).filter(|lower| view.blocks(lower.number, index) > 0)
         {
-            let (mut written, mut zeroed) = (lower.written(), lower.zeroed);
+            let mut written = lower.written();
+            let mut zeroed = lower.zeroed;
             written.add(&self.coded_in(lower.number));
             written.intersect(&seen(lower.number));
             zeroed.intersect(&seen(lower.number));

@@ -121,7 +121,10 @@ impl Store {
                 return None;
             }
         }
-        let (mut last, mut listed, mut moving, mut scanned) = (after, VecDeque::new(), Vec::new(), 0);
+        let mut last = after;
+        let mut listed = VecDeque::new();
+        let mut moving = Vec::new();
+        let mut scanned = 0;
         for _ in 0..if urgent { limit * URGENT_SPEEDUP } else { limit } {
             if listed.is_empty() {
                 let rest = (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded);
@@ -172,7 +175,8 @@ impl Store {
     fn read_extents_to_move(&mut self, stack: ChunkId) {
         let Some(entry) = self.chunks.cache.get(&stack) else { return };
         let slots: Vec<_> = entry.stable.extents.iter().copied().flat_map(Extent::slots).collect();
-        let (state, mut next) = (entry.state(), 0);
+        let state = entry.state();
+        let mut next = 0;
         let mut moves = Vec::new();
         for extent in slots.chunks(GRANULE_BLOCKS).flat_map(Extent::join) {
             let blocks = BlockRange::new(next, extent.count).expect("the extents make up one chunk");
@@ -195,7 +199,8 @@ impl Store {
     ) {
         let mut slots = BlockSet::EMPTY;
         extent.slots().for_each(|slot| slots.insert(slot.at.into()));
-        let (pin, sender) = (self.pin(extent.first.unit, slots), self.sender.clone());
+        let pin = self.pin(extent.first.unit, slots);
+        let sender = self.sender.clone();
         let done = move |outcome| {
             drop(pin);
             let data = match outcome {

@@ -54,7 +54,9 @@ impl Extent {
     pub(crate) fn decode_all(reader: &mut Reader<'_>, blocks: usize) -> Result<Vec<Self>, CodecError> {
         let mut extents = Vec::new();
         for _ in 0..reader.get::<u16>()? {
-            let (unit, at, more): (u32, u8, u8) = (reader.get()?, reader.get()?, reader.get()?);
+            let unit: u32 = reader.get()?;
+            let at: u8 = reader.get()?;
+            let more: u8 = reader.get()?;
             if at.checked_add(more).is_none() {
                 return Err(CodecError::BadTag { what: "length of an extent", value: more.into() });
             }
@@ -96,7 +98,8 @@ impl Stable {
 
     /// Gives blocks of layer 0 other slots, and frees their present ones.
     pub(crate) fn move_base(&mut self, moved: &Move, freed: &mut Vec<Freed>) {
-        let (mut slots, mut old) = (self.take_base_slots(), Vec::new());
+        let mut slots = self.take_base_slots();
+        let mut old = Vec::new();
         let fresh = moved.to.iter().copied().flat_map(Extent::slots);
         for (slot, fresh) in slots.iter_mut().skip(moved.blocks.first().into()).zip(fresh) {
             free_slot(std::mem::replace(slot, fresh), &mut old);

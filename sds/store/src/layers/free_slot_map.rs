@@ -70,7 +70,8 @@ impl FreeSlotMap {
     pub(super) fn best_fit(&self, count: usize) -> Option<(UnitId, Range<usize>)> {
         let fitting = self.by_granules.range((count as u8, 0)..).next();
         let (&(adjacent, group), units) = fitting.or_else(|| self.by_granules.last_key_value())?;
-        let (unit, count) = (UnitId(group * GROUP_UNITS + units.trailing_zeros()), count.min(adjacent.into()));
+        let unit = UnitId(group * GROUP_UNITS + units.trailing_zeros());
+        let count = count.min(adjacent.into());
         let starts = (1..count).fold(granules_of(self.get(unit)), |starts, _| starts & starts >> 1);
         let first = starts.trailing_zeros() as usize;
         Some((unit, first..first + count))
@@ -153,9 +154,11 @@ mod tests {
     proptest! {
         #[test]
         fn the_map_behaves_like_a_btree_map(steps in prop::collection::vec((0..300_u32, 0..3_u64), 1..400)) {
-            let (mut map, mut model) = (FreeSlotMap::default(), BTreeMap::new());
+            let mut map = FreeSlotMap::default();
+            let mut model = BTreeMap::new();
             for (unit, word) in steps {
-                let (unit, slots) = (UnitId(unit), BlockSet([word * u64::from(unit); 4]));
+                let slots = BlockSet([word * u64::from(unit); 4]);
+                let unit = UnitId(unit);
                 prop_assert_eq!(map.get(unit), model.remove(&unit).unwrap_or_default());
                 map.set(unit, slots);
                 model.extend((!slots.is_empty()).then_some((unit, slots)));

@@ -247,7 +247,8 @@ impl Layers {
     /// Drops empty snapshot layers, and zero markers that hide no data of a lower layer. `below` is the set of local
     /// blocks of layer 0.
     pub(super) fn prune(&mut self, below: &BlockSet) {
-        let (mut below, coded) = (*below, self.stripes.as_ref().map_or(&[][..], |stripes| &stripes.coded));
+        let mut below = *below;
+        let coded = self.stripes.as_ref().map_or(&[][..], |stripes| &stripes.coded);
         below.add(&coded_in(coded, LayerId(0)));
         for layer in &mut self.all {
             layer.zeroed.intersect(&below);
@@ -306,7 +307,8 @@ impl Layers {
                 *word = reader.get()?;
             }
             for _ in 0..reader.get::<u32>()? {
-                let (block, at): (u8, u8) = (reader.get()?, reader.get()?);
+                let block: u8 = reader.get()?;
+                let at: u8 = reader.get()?;
                 layer.filter |= filter_bit(block.into());
                 layer.mappings.push(BlockMapping { block, at, unit: UnitId(reader.get()?), checksum: reader.get()? });
             }

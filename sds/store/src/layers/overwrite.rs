@@ -29,8 +29,10 @@ pub(super) const HOLES_DIVISOR: usize = 64;
 impl Run {
     /// Returns the positions in this run of the blocks that form whole granules, if it has data for any.
     pub(super) fn granules(&self) -> Option<Range<usize>> {
-        let (first, end) = (usize::from(self.blocks.first()), usize::from(self.blocks.blocks().end));
-        let (from, to) = (first.next_multiple_of(GRANULE_BLOCKS), end - end % GRANULE_BLOCKS);
+        let first = usize::from(self.blocks.first());
+        let end = usize::from(self.blocks.blocks().end);
+        let from = first.next_multiple_of(GRANULE_BLOCKS);
+        let to = end - end % GRANULE_BLOCKS;
         (self.data.is_some() && from < to).then(|| from - first..to - first)
     }
 
@@ -81,7 +83,8 @@ impl Store {
 
     /// Allocates whole granules for `blocks` blocks, adjacent if possible. Takes nothing that is reserved (S4).
     pub(super) fn allocate_granules(&mut self, blocks: usize) -> Option<Vec<BlockSlot>> {
-        let (count, has_units) = (blocks / GRANULE_BLOCKS, !self.space.is_below(CONTIGUOUS_ABOVE));
+        let count = blocks / GRANULE_BLOCKS;
+        let has_units = !self.space.is_below(CONTIGUOUS_ABOVE);
         if !has_units && self.packed.unreserved() < blocks {
             return None;
         }

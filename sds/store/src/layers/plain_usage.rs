@@ -38,7 +38,8 @@ impl PlainChunks {
         if boundaries_before != self.boundaries_before {
             self.charge(tree, accumulators);
         }
-        (self.index, self.boundaries_before) = (chunk.id.index, boundaries_before);
+        self.index = chunk.id.index;
+        self.boundaries_before = boundaries_before;
         self.blocks += chunk.blocks();
         self.allocated_blocks += chunk.allocated_blocks();
         true
@@ -51,8 +52,10 @@ impl PlainChunks {
     }
 
     fn charge(&mut self, tree: &Tree, accumulators: &mut [VolumeAccumulator]) {
-        let (blocks, allocated) = (std::mem::take(&mut self.blocks), std::mem::take(&mut self.allocated_blocks));
-        let (mut first, mut is_in_use) = (None, false);
+        let blocks = std::mem::take(&mut self.blocks);
+        let allocated = std::mem::take(&mut self.allocated_blocks);
+        let mut first = None;
+        let mut is_in_use = false;
         for (at, volume) in accumulators.iter_mut().enumerate() {
             if volume.view.blocks(LayerId(0), self.index) > 0 {
                 volume.blocks += blocks;

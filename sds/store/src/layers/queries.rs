@@ -138,8 +138,10 @@ impl ChunkStack<'_> {
     pub fn add_usage(&self, tree: &Tree, accumulators: &mut [VolumeAccumulator]) -> u64 {
         let bitmaps = self.bitmaps();
         let resolved: Vec<LayerResolution> = bitmaps.iter().map(|bitmaps| tree.resolve(bitmaps.layer)).collect();
-        let (mut in_use, mut charged) = (vec![BlockSet::EMPTY; bitmaps.len()], vec![BlockSet::EMPTY; bitmaps.len()]);
-        let (mut first_of_base, mut first) = (None, None);
+        let mut in_use = vec![BlockSet::EMPTY; bitmaps.len()];
+        let mut charged = vec![BlockSet::EMPTY; bitmaps.len()];
+        let mut first_of_base = None;
+        let mut first = None;
         for (index, VolumeAccumulator { view, frozen, deletion, blocks, space }) in accumulators.iter_mut().enumerate()
         {
             for (at, seen) in self.visible(&bitmaps, view).enumerate().filter(|(_, seen)| !seen.is_empty()) {
@@ -190,7 +192,8 @@ impl ChunkStack<'_> {
     /// Returns the number of blocks that merging snapshot layers would free after a volume's deletion. `resolved` maps
     /// each layer of `bitmaps` to its live layer.
     fn freed_by(&self, deletion: &Deletion, bitmaps: &[LayerBitmaps], resolved: &[LayerResolution]) -> u64 {
-        let (mut freed, mut covered) = (0, BlockSet::EMPTY);
+        let mut freed = 0;
+        let mut covered = BlockSet::EMPTY;
         for (bitmaps, resolved) in bitmaps.iter().zip(resolved) {
             let LayerResolution::Live(resolved) = resolved else { continue };
             let mut kept = match &deletion.merged {
@@ -281,7 +284,9 @@ mod tests {
 
         fn apply(&mut self, runs: Vec<Run>, above: Option<UpperChanges>) {
             let mut record = Record::new(Kind::Blocks, PgId::default(), ChunkId::default());
-            (record.runs, record.unit, record.upper) = (runs, Some(UnitId(0)), above.map(Box::new));
+            record.runs = runs;
+            record.unit = Some(UnitId(0));
+            record.upper = above.map(Box::new);
             self.stable.apply(&record, None, 0, &mut Vec::new());
         }
 

@@ -64,7 +64,8 @@ impl Store {
         let (mut sources, mut slots) = visible_sources(entry, view, stack, range);
         for block in coded.iter().flat_map(|coded| coded.blocks.iter()) {
             let index = usize::from(u16::from(block) - range.first());
-            (sources[index], slots[index]) = (BlockSource::Hole, None);
+            sources[index] = BlockSource::Hole;
+            slots[index] = None;
         }
         let version = entry.state().version();
         self.read_slots(ReadJob { stack, range, sources, version }, &slots)
@@ -82,7 +83,8 @@ impl Store {
     /// Like [`Self::read`], for a cached chunk whose layer 0 is scattered.
     pub(crate) fn read_scattered(&mut self, stack: ChunkId, range: BlockRange) -> Read {
         let entry = self.chunks.cache.get(&stack).expect("the caller has found the chunk");
-        let (sources, version) = (entry.sources(range), entry.state().version());
+        let sources = entry.sources(range);
+        let version = entry.state().version();
         let slots = base_slots(entry, range, &sources);
         self.read_slots(ReadJob { stack, range, sources, version }, &slots)
     }
@@ -92,7 +94,8 @@ impl Store {
         if let Err(error) = lost_block::check(job.stack, job.range, &job.sources) {
             return Read::ready(Err(error));
         }
-        let (stack, pieces) = (job.stack, pieces(slots));
+        let stack = job.stack;
+        let pieces = pieces(slots);
         let offset = |piece: &Piece| self.offset_of(piece.slot);
         let bytes: usize = pieces.iter().map(|piece| piece.count * BLOCK).sum();
         if pieces.len() <= INLINE_PIECES && bytes <= SMALL_READ_BYTES {
@@ -111,7 +114,8 @@ impl Store {
         for (piece, offset) in ops {
             let mut blocks = BlockSet::EMPTY;
             (piece.slot.at.into()..).take(piece.count).for_each(|block| blocks.insert(block));
-            let (pin, gathered) = (self.pin(piece.slot.unit, blocks), Arc::clone(&gathered));
+            let pin = self.pin(piece.slot.unit, blocks);
+            let gathered = Arc::clone(&gathered);
             let done = move |outcome| {
                 drop(pin);
                 let mut gathered = gathered.lock().unwrap_or_else(PoisonError::into_inner);

@@ -139,7 +139,8 @@ impl SlotAllocator {
         if self.granules() < count {
             return None;
         }
-        let (blocks, mut slots) = (count * GRANULE_BLOCKS, Vec::new());
+        let blocks = count * GRANULE_BLOCKS;
+        let mut slots = Vec::new();
         while slots.len() < blocks {
             let missing = (blocks - slots.len()) / GRANULE_BLOCKS;
             let (unit, granules) = self.free.best_fit(missing).expect("enough granules are free");
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn each_choice_for_compaction_examines_the_next_units() {
-        let (mut slots, emptiest) = (SlotAllocator::default(), UnitId(MAX_EXAMINED_UNITS as u32 + 5));
+        let mut slots = SlotAllocator::default();
+        let emptiest = UnitId(MAX_EXAMINED_UNITS as u32 + 5);
         let one = BlockSlot { unit: UnitId(0), at: 0 }.as_set();
         for unit in 0..MAX_EXAMINED_UNITS as u32 {
             slots.deallocate(UnitId(unit), &one);

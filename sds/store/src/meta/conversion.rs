@@ -140,13 +140,15 @@ impl Store {
             // Clients or the file system took the space that was free at the start. The area is still unused.
             (Some(Conversion::Growing), Some(own)) if self.space.available() <= self.space.spare => {
                 own.units().into_iter().for_each(|unit| self.space.deallocate(unit, false));
-                (self.databases.own, self.databases.conversion) = (None, None);
+                self.databases.own = None;
+                self.databases.conversion = None;
             }
             (Some(Conversion::Copied), Some(own)) if is_idle => {
                 let own = Arc::clone(own);
                 if self.change_superblock(Superblock { self_contained: true, layered: true, ..self.superblock }).is_ok()
                 {
-                    (self.meta, self.databases.conversion) = (own, None);
+                    self.meta = own;
+                    self.databases.conversion = None;
                     tracing::info!(device = %self.superblock.device, "the device's metadata is now on the device");
                 }
             }
@@ -159,8 +161,10 @@ impl Store {
         let stage = next.as_ref().map_or(Conversion::Copied, |next| Conversion::Copying { chunks: next.chunks });
         self.databases.conversion = Some(stage);
         let Some((cursor, own)) = next.zip(self.databases.own.as_ref()) else { return };
-        let (source, target) = (Arc::clone(&self.databases.server), Arc::downgrade(own));
-        let (device, sender) = (self.superblock.uuid, self.sender.clone());
+        let source = Arc::clone(&self.databases.server);
+        let target = Arc::downgrade(own);
+        let device = self.superblock.uuid;
+        let sender = self.sender.clone();
         // The rows are read in the callback of an empty batch, which is between two other commits.
         let copy = move |result: Result<(), MetaError>| match result.and_then(|()| cursor.read(source.as_ref(), device))
         {
@@ -177,7 +181,8 @@ impl Store {
 impl Cursor {
     /// Reads the rows of one step. Also returns the cursor behind them, or `None` at the end.
     fn read(mut self, source: &dyn MetaStore, device: DeviceUuid) -> Result<(Batch, Option<Self>), MetaError> {
-        let (mut batch, mut bytes) = (Batch::default(), 0);
+        let mut batch = Batch::default();
+        let mut bytes = 0;
         while let Some(&table) = TABLES.get(self.table) {
             let mut rest = None;
             source.scan_from(device, table, &self.key, &mut |key, row| {
@@ -230,7 +235,9 @@ impl MetaStore for Mirror {
     }
 
     fn commit(&self, device: DeviceUuid, batch: Batch, done: Committed) {
-        let (mut copy, source, target) = (batch.clone(), Arc::clone(&self.source), self.target.clone());
+        let mut copy = batch.clone();
+        let source = Arc::clone(&self.source);
+        let target = self.target.clone();
         let mirror = move |result: Result<(), MetaError>| {
             // The target may not have the toggled rows yet, so it gets their new values.
             let result = result.and_then(|()| {

@@ -88,7 +88,8 @@ impl Databases {
     }
 
     fn new(device: &Arc<dyn Device>, server: &Arc<dyn MetaStore>, own: Option<Arc<DeviceDb>>) -> Self {
-        let (device, server) = (Arc::clone(device), Arc::clone(server));
+        let device = Arc::clone(device);
+        let server = Arc::clone(server);
         Self { device, server, own, conversion: None, lacks_file_space: false, witness: Witness::default() }
     }
 }

@@ -141,7 +141,8 @@ mod tests {
             PersistedConfig { generation, epoch, primary, in_sync, replicas, volatility, served: true, coding: None };
         let coding = Some(PersistedCoding { data_shards: 4, parity_shards: 2, leaving: Some(DeviceId(7)) });
         let coded = PersistedConfig { coding, ..plain.clone() };
-        let (first, second) = (plain.encode_row(), coded.encode_row());
+        let first = plain.encode_row();
+        let second = coded.encode_row();
         assert_eq!(second, [&[2], &first[1..], &[4, 0, 0, 0, 2, 0, 0, 0, 1, 7, 0, 0, 0]].concat());
         assert_eq!((first[0], PersistedConfig::decode_row(&first).unwrap()), (1, plain));
         assert_eq!(PersistedConfig::decode_row(&second).unwrap(), coded);

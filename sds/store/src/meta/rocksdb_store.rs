@@ -174,7 +174,8 @@ fn full_key(device: DeviceUuid, table: Table, key: &[u8]) -> Vec<u8> {
 fn write(db: &DB, mark: &SyncMark, device: DeviceUuid, batch: Batch) -> Result<(), MetaError> {
     let mut writes = WriteBatch::default();
     for (table, keys) in batch.deleted {
-        let (from, to) = (full_key(device, table, &keys.start), full_key(device, table, &keys.end));
+        let from = full_key(device, table, &keys.start);
+        let to = full_key(device, table, &keys.end);
         writes.delete_range_cf(family(db, table)?, from, to);
     }
     let mut rows = batch.rows;
@@ -184,7 +185,8 @@ fn write(db: &DB, mark: &SyncMark, device: DeviceUuid, batch: Batch) -> Result<(
         rows.push((Table::Index, key, toggled(row.as_deref(), toggles)));
     }
     for (table, key, value) in rows {
-        let (family, key) = (family(db, table)?, full_key(device, table, &key));
+        let family = family(db, table)?;
+        let key = full_key(device, table, &key);
         match value {
             Some(value) => writes.put_cf(family, key, value),
             None => writes.delete_cf(family, key),

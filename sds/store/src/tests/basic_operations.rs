@@ -452,7 +452,8 @@ fn after_a_short_absence_lists_are_as_long_as_what_was_written_meanwhile() {
         store.apply(write(pg(0), chunk(index * 100), CHUNKS + 1 + index, run(0, 256, 0))).unwrap();
     }
     settle(&mut store);
-    let (short, full) = (store.versions(pg(0), Some(left_at)).len(), store.versions(pg(0), None).len());
+    let short = store.versions(pg(0), Some(left_at)).len();
+    let full = store.versions(pg(0), None).len();
     println!("{short} of {full} entries are listed");
     assert_eq!((short, full), (37, CHUNKS as usize));
 }

@@ -44,7 +44,8 @@ impl World {
         let (store, _) = open_checked(&device, &meta, Build::Current);
         let mut tree = Tree::new();
         (0..LAYERS).for_each(|parent| _ = tree.add_layer(LayerId(parent)).unwrap());
-        let (random, paging) = (ChaCha8Rng::seed_from_u64(seed), PagingWorkload::new(seed));
+        let random = ChaCha8Rng::seed_from_u64(seed);
+        let paging = PagingWorkload::new(seed);
         Self { random, paging, device, meta, store, tree, model: BTreeMap::new(), sequence: 0 }
     }
 
@@ -136,7 +137,8 @@ impl World {
         let before: Vec<_> = self.store.summaries(.., ChunkFilter::All).collect();
         assert!(before.iter().map(|summary| &summary.id).eq(self.model.keys()));
         let survive = self.random.random_range(0..=self.meta.queued());
-        (self.device, self.meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
+        self.device = self.device.crash(&mut self.random);
+        self.meta = self.meta.crash(survive);
         (self.store, _) = open_checked(&self.device, &self.meta, self.paging.next_build());
         assert_eq!(self.store.summaries(.., ChunkFilter::All).collect::<Vec<_>>(), before);
         before.iter().for_each(|summary| self.check_content(summary.id));

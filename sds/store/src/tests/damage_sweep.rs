@@ -60,7 +60,8 @@ impl Sample {
 
     /// Returns every block that was written, and some of the journal's others.
     fn blocks(&self) -> Vec<(u64, Region)> {
-        let (journal, front) = (self.geometry.journal_offset(), self.geometry.front_bytes());
+        let journal = self.geometry.journal_offset();
+        let front = self.geometry.front_bytes();
         let region = |offset: u64| match offset {
             _ if offset == 0 || offset == front => Region::Superblock,
             _ if self.live.contains(&offset) => Region::LiveJournal,
@@ -123,8 +124,10 @@ fn unreadable_chunks(device: &Arc<MemoryDevice>, config: StoreConfig) -> Result<
 
 #[test]
 fn a_damaged_block_costs_only_what_it_held() {
-    let (sample, mut wrong) = (Sample::new(), Vec::new());
-    let (blocks, are_checkpointed) = (sample.blocks(), |chunks: Vec<usize>| chunks.iter().all(|index| *index < 3));
+    let sample = Sample::new();
+    let mut wrong = Vec::new();
+    let blocks = sample.blocks();
+    let are_checkpointed = |chunks: Vec<usize>| chunks.iter().all(|index| *index < 3);
     assert_eq!(BTreeSet::from_iter(blocks.iter().map(|(_, region)| *region)).len(), 9, "{blocks:?}");
     for ((offset, region), harm) in
         blocks.iter().flat_map(|it| [Harm::Unreadable, Harm::Zeroed, Harm::Garbage].map(|harm| (*it, harm)))

@@ -76,8 +76,10 @@ impl World {
     /// Odd chunks have a second layer.
     fn write(&mut self, index: u64) {
         self.sequence += 1;
-        let (layer, block) = (self.random.random_range(0..=index as u32 % 2), self.random.random_range(0..BLOCKS));
-        let (id, tag) = (ChunkId { layer: LayerId(layer), ..chunk(index) }, self.sequence as u32);
+        let layer = self.random.random_range(0..=index as u32 % 2);
+        let block = self.random.random_range(0..BLOCKS);
+        let id = ChunkId { layer: LayerId(layer), ..chunk(index) };
+        let tag = self.sequence as u32;
         let mut write = write(pg(0), id, self.sequence, run(block, 1, tag));
         write.origin.low_water = write.origin.operation;
         if self.store.apply(write).is_err() {
@@ -85,7 +87,8 @@ impl World {
         }
         settle(&mut self.store);
         let image = &mut self.images[index as usize];
-        (image.sequence, image.layers[layer as usize][usize::from(block)]) = (self.sequence, tag);
+        image.sequence = self.sequence;
+        image.layers[layer as usize][usize::from(block)] = tag;
     }
 
     fn lacks(&self, index: u64) -> bool {
@@ -107,7 +110,8 @@ impl World {
 
     /// Copies a chunk as a resync does, and stops after `steps` of its three steps.
     fn resync(&mut self, index: u64, steps: usize) {
-        let (id, image) = (chunk(index), self.images[index as usize]);
+        let id = chunk(index);
+        let image = self.images[index as usize];
         // Finds damage as the request for checksums does.
         drop(self.store.checksums(id));
         self.store.note_compared(id);
@@ -137,7 +141,8 @@ impl World {
     fn crash(&mut self) {
         self.device = self.device.crash(&mut self.random);
         if self.random.random_bool(0.5) {
-            let (faulty, after) = (FaultyDevice::new(self.device.clone()), self.random.random_range(0..8));
+            let faulty = FaultyDevice::new(self.device.clone());
+            let after = self.random.random_range(0..8);
             faulty.inject(Fault { kind: OpKind::Sync, after, within: None, effect: FaultEffect::Error });
             drop(Store::open(faulty, MemoryMeta::new(), CONFIG));
             self.device = self.device.crash(&mut self.random);
@@ -149,7 +154,9 @@ impl World {
     }
 
     fn check(&mut self, index: u64) {
-        let (id, image, mut tree) = (chunk(index), self.images[index as usize], Tree::new());
+        let id = chunk(index);
+        let image = self.images[index as usize];
+        let mut tree = Tree::new();
         let head = tree.add_layer(LayerId(0)).unwrap();
         let reads = [LayerId(0), head].map(|top| ready(self.store.read_through(&tree.view(top), id, range(0, BLOCKS))));
         let listed = self.store.chunk(id).map(|entry| entry.version);
@@ -243,7 +250,8 @@ fn with_read_errors_after(change: fn(&mut Store)) -> (Arc<FaultyDevice>, Store, 
     close(store).unwrap();
     let faulty = FaultyDevice::new(device.clone());
     let store = open(faulty.clone(), CONFIG).unwrap();
-    let (place, failing) = (places_of_row(&device, &store, 0).remove(0), faulty.clone());
+    let place = places_of_row(&device, &store, 0).remove(0);
+    let failing = faulty.clone();
     let fault = Fault { kind: OpKind::Read, after: 0, within: Some(place), effect: FaultEffect::Error };
     (faulty, store, move |reads| (0..reads).for_each(|_| failing.inject(fault.clone())))
 }

@@ -58,7 +58,8 @@ impl Device for Disk {
     }
 
     fn submit(&self, op: Op, done: Completion) {
-        let (kind, (offset, length)) = (op.kind(), op.extent());
+        let kind = op.kind();
+        let (offset, length) = op.extent();
         assert!(offset + length <= self.capacity(), "{kind:?} beyond the end");
         let is_cut = self.images.lock().unwrap().is_some();
         self.memory.set_manual(is_cut);
@@ -90,7 +91,8 @@ fn on_grown_disk(layout: Layout, is_raw: bool) -> (Store, Arc<Disk>, Arc<MemoryM
     let metadata_units = if layout == Layout::Device { meta::location::initial_units(UNITS) } else { 0 };
     let geometry = Geometry { metadata_units, ..geometry(UNITS) };
     let size = geometry.total_bytes() + if is_raw { Label::TAIL_BYTES } else { 0 };
-    let (disk, meta) = (Disk::new((MemoryDevice::new(1 << 30), size), is_raw), MemoryMeta::new());
+    let disk = Disk::new((MemoryDevice::new(1 << 30), size), is_raw);
+    let meta = MemoryMeta::new();
     Store::format(disk.as_ref(), geometry, meta.as_ref(), &FORMAT).unwrap();
     let (mut store, _) = Store::open(disk.clone(), meta.clone(), CONFIG).unwrap();
     store.mark_registered(DeviceId(12)).unwrap();
@@ -106,10 +108,12 @@ fn on_grown_disk(layout: Layout, is_raw: bool) -> (Store, Arc<Disk>, Arc<MemoryM
 
 fn cut_power_while_growing(layout: Layout, is_raw: bool) {
     let (mut store, disk, meta) = on_grown_disk(layout, is_raw);
-    let (before, meta_image) = (store.superblock().geometry, meta.after_power_loss(0));
+    let before = store.superblock().geometry;
+    let meta_image = meta.after_power_loss(0);
     *disk.images.lock().unwrap() = Some(Vec::new());
     store.grow(u64::MAX).unwrap();
-    let (after, images) = (store.superblock().geometry, disk.images.lock().unwrap().take().unwrap());
+    let after = store.superblock().geometry;
+    let images = disk.images.lock().unwrap().take().unwrap();
     assert_eq!(after.total_bytes(), before.total_bytes() + u64::from(ADDED) * MIB);
     let mut outcomes = [0, 0];
     for image in images {

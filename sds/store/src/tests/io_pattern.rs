@@ -58,7 +58,8 @@ fn complete_slice(device: &RecordingDevice, store: &mut Store) -> Option<usize> 
 
 #[test]
 fn a_checkpoint_that_falls_behind_writes_larger_slices_as_the_ring_fills() {
-    let ((device, mut store), mut sequence) = (recording_device(0), 0);
+    let (device, mut store) = recording_device(0);
+    let mut sequence = 0;
     // Three fill levels of the 24 MiB journal.
     let blocks = [12_400, 13_000, 15_000].map(|used_kib| {
         while store.stats().journal_used_bytes < used_kib << 10 {
@@ -74,14 +75,17 @@ fn a_checkpoint_that_falls_behind_writes_larger_slices_as_the_ring_fills() {
 
 #[test]
 fn a_checkpoint_keeps_step_with_the_writes_and_ends_soon_without_them() {
-    let ((device, mut store), mut sequence) = (recording_device(64 << 20), 0);
-    let (mut written, mut largest) = (0, 0);
+    let (device, mut store) = recording_device(64 << 20);
+    let mut sequence = 0;
+    let mut written = 0;
+    let mut largest = 0;
     while device.slices.lock().unwrap().is_empty() {
         write_block(&mut store, &mut sequence);
     }
     for _ in 0..400 {
         let blocks = complete_slice(&device, &mut store).unwrap_or(0);
-        (written, largest) = (written + blocks, largest.max(blocks));
+        written += blocks;
+        largest = largest.max(blocks);
         write_block(&mut store, &mut sequence);
     }
     assert!((480..=520).contains(&written) && largest <= 17, "{written} blocks, up to {largest} at a time");

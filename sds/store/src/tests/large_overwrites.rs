@@ -62,7 +62,8 @@ impl Volume {
         let device = Arc::new(CountingDevice { memory, written_bytes: 0.into(), reads: 0.into(), syncs: 0.into() });
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
         let chunks = if has_snapshot { FULL / 2 } else { FULL };
-        let (tags, random) = (vec![vec![0; WHOLE.into()]; chunks as usize], ChaCha8Rng::seed_from_u64(1));
+        let tags = vec![vec![0; WHOLE.into()]; chunks as usize];
+        let random = ChaCha8Rng::seed_from_u64(1);
         let mut volume = Self { device, meta, store, tree: Tree::new(), head: LayerId(0), tags, random, sequence: 0 };
         volume.fill();
         if has_snapshot {
@@ -79,7 +80,8 @@ impl Volume {
 
     fn write(&mut self, index: u64, first: u16, count: u16) {
         self.sequence += 1;
-        let (target, tag) = (of_layer(chunk(index), self.head), self.sequence as u32);
+        let target = of_layer(chunk(index), self.head);
+        let tag = self.sequence as u32;
         let mut write = write(pg(0), target, self.sequence, run(first, count, tag));
         write.origin.low_water = OperationId(self.sequence.saturating_sub(DEPTH));
         self.store.apply(write).unwrap();
@@ -115,7 +117,8 @@ impl Volume {
 
     /// Overwrites the volume's size at random. Returns the bytes that the device got for each byte.
     fn overwrite(&mut self, count: u16, alignment: u16) -> f64 {
-        let (before, writes) = (self.device.written_bytes.load(Relaxed), self.tags.len() * usize::from(WHOLE / count));
+        let before = self.device.written_bytes.load(Relaxed);
+        let writes = self.tags.len() * usize::from(WHOLE / count);
         for _ in 0..writes {
             let index = self.random.random_range(0..self.tags.len() as u64);
             let first = self.random.random_range(0..=(WHOLE - count) / alignment) * alignment;
@@ -151,7 +154,8 @@ fn cost(layout: Layout, has_snapshot: bool, count: u16, alignment: u16) -> (f64,
     assert_eq!(volume.free_mib(), u64::from(UNITS) - FULL, "overwrites take no space");
     assert!(volume.store.stats().units_available >= 3, "holes are reused: {:?}", volume.store.stats());
     let reads = volume.read_all();
-    let (size, alignment) = (count * 4, alignment * 4);
+    let size = count * 4;
+    let alignment = alignment * 4;
     println!("{layout:?}, snapshot {has_snapshot}, {size} KiB at {alignment} KiB: {bytes:.2} bytes, {reads:.1} reads");
     (bytes, reads)
 }
@@ -180,7 +184,8 @@ fn concurrent_first_writes_to_a_chunk_are_written_once_and_share_a_sync() {
         let (memory, meta) = layout.format(4);
         let device = Arc::new(CountingDevice { memory, written_bytes: 0.into(), reads: 0.into(), syncs: 0.into() });
         let (mut store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
-        let (bytes, syncs) = (device.written_bytes.load(Relaxed), device.syncs.load(Relaxed));
+        let bytes = device.written_bytes.load(Relaxed);
+        let syncs = device.syncs.load(Relaxed);
         let mut expected = vec![0; WHOLE.into()];
         for nth in 0..WHOLE / count {
             let tag = u32::from(nth) + 1;

@@ -173,7 +173,8 @@ fn formatted(units: u32) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
 }
 
 fn formatted_as(geometry: Geometry) -> (Arc<MemoryDevice>, Arc<MemoryMeta>) {
-    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    let device = MemoryDevice::new(geometry.total_bytes());
+    let meta = MemoryMeta::new();
     Store::format(device.as_ref(), geometry, meta.as_ref(), &FORMAT).unwrap();
     (device, meta)
 }

@@ -25,11 +25,13 @@ fn with_cold_chunks(chunks: u64) -> (Store, Arc<MemoryDevice>, Arc<MemoryMeta>) 
 /// thread, submits nothing while a change waits. Returns the peak sizes of the cache and the journal.
 fn peaks(budget: MemoryBudget, chunks: u64, blocks: u16) -> (u64, u64) {
     let geometry = Geometry { journal_bytes: 2 * MIN_JOURNAL, units: chunks as u32, metadata_units: 0 };
-    let (device, meta) = (MemoryDevice::new(geometry.total_bytes()), MemoryMeta::new());
+    let device = MemoryDevice::new(geometry.total_bytes());
+    let meta = MemoryMeta::new();
     Store::format(device.as_ref(), geometry, meta.as_ref(), &FORMAT).unwrap();
     let (mut store, _) = Store::open(device, meta.clone(), StoreConfig { memory: budget, ..CONFIG }).unwrap();
     meta.set_manual(true);
-    let (data, mut peaks) = (run(0, blocks, 1), (0, 0));
+    let data = run(0, blocks, 1);
+    let mut peaks = (0, 0);
     for sequence in 1..=600 {
         let mut write = write(pg(0), chunk(sequence % chunks), sequence, data.clone());
         write.origin.low_water = write.origin.operation;

@@ -85,7 +85,8 @@ impl Survival {
 /// Runs a random workload and checks a power cut at every IO boundary. Returns how many crash images were opened.
 pub(super) fn crash_everywhere(seed: u64, mut world: impl CrashModel, actions: usize) -> u64 {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let (mut last, mut opened) = (None, 0);
+    let mut last = None;
+    let mut opened = 0;
     for _ in 0..actions {
         world.act();
         let (device, meta) = world.disks();

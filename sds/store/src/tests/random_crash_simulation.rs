@@ -219,7 +219,8 @@ impl World {
     /// Completes all outstanding IO, and panics if the store hangs.
     fn drain(&mut self) {
         for _ in 0..20_000 {
-            let (stepped, committed) = (self.device.step(&mut self.random), self.meta.step());
+            let stepped = self.device.step(&mut self.random);
+            let committed = self.meta.step();
             self.poll();
             if !stepped && !committed && self.device.queued() == 0 && self.store.stats().pending_changes == 0 {
                 return;
@@ -305,7 +306,8 @@ impl World {
                 };
                 let kept = image.operations.iter().copied().filter(|_| self.random.random()).collect::<Vec<_>>();
                 image.put(&run, tag);
-                (image.state, image.operations) = (ChunkState::At(fixed), kept.clone());
+                image.state = ChunkState::At(fixed);
+                image.operations = kept.clone();
                 let entry = |(id_, version)| Operation { client: CLIENT, id: id_, version, chunk: id };
                 let operations = kept.into_iter().map(entry).collect();
                 self.store.fix_chunk(Fix { pg: pg_id, chunk: id, version: Some(fixed), runs: vec![run], operations })
@@ -410,10 +412,13 @@ impl World {
         self.checkpoints += self.store.stats().checkpoints;
         self.reads.clear();
         let survive = self.random.random_range(0..=self.meta.queued());
-        let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
+        let device = self.device.crash(&mut self.random);
+        let meta = self.meta.crash(survive);
         let build = self.paging.next_build();
         let (store, kept) = self.recover(&device, &meta, build);
-        (self.device, self.meta, self.store) = (device, meta, store);
+        self.device = device;
+        self.meta = meta;
+        self.store = store;
         self.pg_count = self.store.pg_count().map_or(self.pg_count, |split| split.pg_count);
         self.crash_in_split = false;
         for (id, at) in kept {

@@ -33,7 +33,8 @@ fn value(number: u64, random: &mut impl Rng) -> Vec<u8> {
 /// on a disk that ignores flushes.
 fn after_power_loss(seed: u64, lost: bool) -> (tempfile::TempDir, u64) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let (dir, after) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let after = tempfile::tempdir().unwrap();
     let path = dir.path().join(NAME);
     let db = LocalDb::open(&path, &[]).unwrap();
     let committed: u64 = random.random_range(2..30);

@@ -19,7 +19,8 @@ const UNITS: u32 = 40;
 fn fill(store: &mut Store, round: u64) {
     for index in 0..CHUNKS {
         for layer in 0..=index as u32 % 2 {
-            let (sequence, layer) = (100 * round + 2 * index + u64::from(layer) + 1, LayerId(layer * round as u32));
+            let sequence = 100 * round + 2 * index + u64::from(layer) + 1;
+            let layer = LayerId(layer * round as u32);
             let chunk = ChunkId { layer, ..chunk(index) };
             store.apply(write(pg(index as u32 % 3), chunk, sequence, run(round as u16, 2, 7))).unwrap();
         }
@@ -99,7 +100,8 @@ fn a_power_loss_at_any_step_of_a_conversion_only_repeats_it() {
     commit_blocking(never_converted.as_ref(), FORMAT.uuid, batch).unwrap();
     for old in [old, never_converted] {
         let is_interrupted = |batches: &usize| {
-            let (device, meta): (_, Arc<dyn MetaStore>) = (copy_of(&device), old.after_power_loss(0));
+            let device = copy_of(&device);
+            let meta: Arc<dyn MetaStore> = old.after_power_loss(0);
             let failed =
                 Store::open(device.clone(), FilteredMeta::failing_after(*batches, meta.clone()), CONFIG).is_err();
             let (older, _) = Store::open(device.clone(), FilteredMeta::of_older_build(meta.clone()), CONFIG).unwrap();
@@ -129,7 +131,8 @@ fn a_conversion_survives_a_torn_batch_in_rocksdb() {
     let is_interrupted = |batches: &usize| {
         let [running, after] = ["running", "after"].map(|name| directory.path().join(format!("{name}{batches}")));
         copy_files(&old, &running, |_| true);
-        let (device, db) = (copy_of(&device), LocalDb::open(&running, &[]).unwrap());
+        let device = copy_of(&device);
+        let db = LocalDb::open(&running, &[]).unwrap();
         // RocksDB's own threads must not change the files while they are copied.
         db.db().wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
         let meta = FilteredMeta::failing_after(*batches, db.clone());

@@ -92,7 +92,8 @@ fn a_catalog_without_room_makes_the_area_grow_and_does_not_fail_the_device() {
 fn another_server_opens_the_device_only_to_adopt_it() {
     let disk = formatted_self_contained(4);
     put(&mut registered(&disk), 0, 5);
-    let (other, elsewhere) = (StoreConfig { sds: SdsId(8), ..CONFIG }, MemoryMeta::new());
+    let other = StoreConfig { sds: SdsId(8), ..CONFIG };
+    let elsewhere = MemoryMeta::new();
     assert!(matches!(refusal(&disk.0, &elsewhere, other), OpenError::OtherServer { .. }));
     let (mut store, _) = Store::open(disk.0.clone(), elsewhere, StoreConfig { may_adopt: true, ..other }).unwrap();
     assert_eq!((tag_of(&mut store, 0), store.superblock().sds), (5, SdsId(8)));
@@ -121,7 +122,8 @@ fn the_witness_or_the_mdm_reveals_a_device_that_was_rolled_back() {
 fn a_data_part_that_is_older_than_the_journal_is_refused() {
     let disk = formatted_self_contained(4);
     let mut store = registered(&disk);
-    let (front, earlier) = (store.superblock().geometry.front_bytes() as usize, copy(&disk.0));
+    let front = store.superblock().geometry.front_bytes() as usize;
+    let earlier = copy(&disk.0);
     store.persist_configs(&[], Box::new(|result| result.unwrap()));
     put(&mut store, 0, 5);
     let journal = crate::device::read_blocking(disk.0.as_ref(), 0, front).unwrap();
@@ -223,7 +225,9 @@ fn convert_with_power_cuts(phase: u64) {
     let mut store = registered(&disk);
     disk.1.set_manual(true);
     store.start_conversion().unwrap();
-    let (mut expected, durable, mut steps_after) = ([1; 20], Arc::new(AtomicU64::new(0)), 0);
+    let mut expected = [1; 20];
+    let durable = Arc::new(AtomicU64::new(0));
+    let mut steps_after = 0;
     for step in 100..400_u64 {
         if (step + phase).is_multiple_of(4) {
             let durable = Arc::clone(&durable);

@@ -20,9 +20,11 @@ fn simulate(seed: u64) -> Result<usize, String> {
     device.set_manual(true);
     meta.set_manual_reads(true);
     let mut model = [[0; BLOCKS as usize]; CHUNKS as usize];
-    let (mut started, mut beside_row) = (BTreeMap::new(), 0);
+    let mut started = BTreeMap::new();
+    let mut beside_row = 0;
     for step in 1..1500 {
-        let (index, first) = (random.random_range(0..CHUNKS), random.random_range(0..BLOCKS));
+        let index = random.random_range(0..CHUNKS);
+        let first = random.random_range(0..BLOCKS);
         let blocks = range(first, random.random_range(1..=BLOCKS - first));
         let content = &mut model[index as usize];
         let of_blocks = usize::from(first)..usize::from(blocks.blocks().end);
@@ -90,7 +92,8 @@ async fn small_read(store: &mut Store, index: u64, blocks: BlockRange) -> SmallO
 
 #[tokio::test(flavor = "local")]
 async fn the_ring_reads_the_row_and_the_data_and_leaves_a_damaged_row_to_the_database() {
-    let (directory, meta) = (tempfile::tempdir().unwrap(), MemoryMeta::new());
+    let directory = tempfile::tempdir().unwrap();
+    let meta = MemoryMeta::new();
     let files = FileConfig::default_layout(&directory.path().join("device"));
     let geometry = Geometry { metadata_units: meta::location::initial_units(16), ..geometry(16) };
     let device = FileDevice::create(&files, geometry.front_bytes(), geometry.total_bytes(), false).unwrap();

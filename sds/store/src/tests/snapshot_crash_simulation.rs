@@ -320,7 +320,8 @@ impl World {
 
     fn drain(&mut self) {
         for _ in 0..20_000 {
-            let (stepped, committed) = (self.device.step(&mut self.random), self.meta.step());
+            let stepped = self.device.step(&mut self.random);
+            let committed = self.meta.step();
             self.poll();
             if !stepped && !committed && self.device.queued() == 0 && self.store.stats().pending_changes == 0 {
                 return;
@@ -353,14 +354,18 @@ impl World {
     fn crash(&mut self) {
         self.reads.clear();
         let survive = self.random.random_range(0..=self.meta.queued());
-        let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
+        let device = self.device.crash(&mut self.random);
+        let meta = self.meta.crash(survive);
         let build = self.paging.next_build();
         let (store, kept) = self.recover(&device, &meta, build);
-        (self.device, self.meta, self.store) = (device, meta, store);
+        self.device = device;
+        self.meta = meta;
+        self.store = store;
         for (images, at) in self.stacks.values_mut().zip(kept) {
             *images = vec![(Ticket(0), images[at].1.clone())];
         }
-        (self.durable, self.compacted) = (Ticket(0), None);
+        self.durable = Ticket(0);
+        self.compacted = None;
         self.set_manual();
     }
 

@@ -33,7 +33,8 @@ impl Writer {
         if granted {
             self.store.release_blocks(pg(0), None);
             self.sequence += 1;
-            let (target, data) = (ChunkId { layer, ..chunk(index) }, run(first, count, self.sequence as u32));
+            let target = ChunkId { layer, ..chunk(index) };
+            let data = run(first, count, self.sequence as u32);
             self.store.apply(write(pg(0), target, self.sequence, data)).unwrap();
             settle(&mut self.store);
         }
@@ -78,7 +79,8 @@ impl Writer {
 #[test]
 fn any_number_of_snapshots_with_one_changed_block_for_each_mib_can_be_written() {
     let mut writer = Writer::new(8, 0);
-    let (mut tree, mut head) = (Tree::new(), LayerId(0));
+    let mut tree = Tree::new();
+    let mut head = LayerId(0);
     (0..4).for_each(|index| assert!(writer.write(index, head, 0, WHOLE)));
     for snapshot in 0..126 {
         head = tree.add_layer(head).unwrap();
@@ -107,7 +109,8 @@ fn free_space_after_rotating_snapshots_is_what_new_chunks_can_take() {
         head = writer.rotate(&mut tree, head);
         writer.rotate(&mut tree, head);
 
-        let (free, stats) = (writer.free_bytes(), writer.store.stats());
+        let free = writer.free_bytes();
+        let stats = writer.store.stats();
         assert_eq!(writer.stored_bytes(), 20 * MIB);
         assert_eq!(free, (u64::from(UNITS) - spare as u64 - 20) * MIB, "{stats:?}");
         assert!(stats.blocks_packed >= u64::from(WHOLE), "the test must leave holes: {stats:?}");

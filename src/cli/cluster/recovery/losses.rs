@@ -19,8 +19,8 @@ pub(crate) async fn acknowledge(session: &Session, confirm: ConfirmArgs) -> Resu
     for reason in status.reasons.iter().filter(|reason| reason.known_code() == Some(Code::DataLost)) {
         eprintln!("{}", reason.cause);
     }
-    let (what, request) =
-        ("acknowledge this data loss", AcknowledgeLossRequest { request: None, revision: status.revision });
+    let what = "acknowledge this data loss";
+    let request = AcknowledgeLossRequest { request: None, revision: status.revision };
     let change = async |session: &Session| mdm_write!(session, what, Cluster.acknowledge_loss(request));
     if run_confirmed(session, confirm, what, "loss", change).await?.is_some() {
         eprintln!("the data loss is acknowledged");

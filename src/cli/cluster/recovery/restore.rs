@@ -136,7 +136,8 @@ pub(super) async fn certify(file: &MdmFile, is_ca_lost: bool) -> Result<Option<S
 /// Lets placement groups serve IO again, abandoning the metadata and data held only by the servers in `without`.
 pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: ConfirmArgs) -> Result<(), Failure> {
     let session = env.session()?;
-    let (what, names) = ("end the recovery of the restored cluster", without.join(", "));
+    let what = "end the recovery of the restored cluster";
+    let names = without.join(", ");
     let action = match without.as_slice() {
         [] => what.to_owned(),
         _ => format!("{what} and abandon the metadata and data held only by {names}"),

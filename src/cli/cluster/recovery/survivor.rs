@@ -18,7 +18,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn recover(env: &CommandEnv, id: u64, confirm: ConfirmArgs) -> Result<(), Failure> {
-    let (name, what) = (format!("mdm{id}"), format!("recover the cluster from mdm{id}"));
+    let name = format!("mdm{id}");
+    let what = format!("recover the cluster from mdm{id}");
     let session = env.session()?.with_timeout(env.options.timeout.unwrap_or(TIMEOUT));
     // The survivor may only be cut off from a quorum that this host still reaches.
     if fetch_status(&session.with_timeout(LEADER_TIMEOUT), Freshness::Linearizable).await.is_ok() {

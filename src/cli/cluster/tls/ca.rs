@@ -65,7 +65,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Drop { generation, force, confirm: args } => {
             let name = format!("certificate authority {generation}");
-            let (what, action) = (format!("drop {name}"), format!("stop trusting {name}"));
+            let what = format!("drop {name}");
+            let action = format!("stop trusting {name}");
             let request = DropAuthorityRequest { request: None, generation, force };
             let remove = async |session: &Session| mdm_write!(session, &what, Joining.drop_authority(request));
             if run_confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {

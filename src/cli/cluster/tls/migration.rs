@@ -87,8 +87,9 @@ impl TlsMigration {
     pub(crate) async fn enable_tls(&mut self, env: &CommandEnv) -> Result<(), Failure> {
         let ca = self.ensure_ca().await?;
         let is_plain_mdm = |row: &EncryptionRow| row.kind() == ComponentKind::Mdm && tls_mode(row).is_none();
-        let (limit, started, mut last_message) =
-            (env.options.timeout.unwrap_or(LONG_TIMEOUT), Instant::now(), String::new());
+        let limit = env.options.timeout.unwrap_or(LONG_TIMEOUT);
+        let started = Instant::now();
+        let mut last_message = String::new();
         let mut is_ca_trusted = false;
         while self.progress.needed {
             // Switch this command to TLS once every MDM accepts it, because the MDMs will later require it.
@@ -115,8 +116,9 @@ impl TlsMigration {
             eprintln!("traffic between hosts would return to plain text");
             return Ok(());
         }
-        let (limit, started, mut last_message) =
-            (env.options.timeout.unwrap_or(LONG_TIMEOUT), Instant::now(), String::new());
+        let limit = env.options.timeout.unwrap_or(LONG_TIMEOUT);
+        let started = Instant::now();
+        let mut last_message = String::new();
         let takes_plain_text = |row: &EncryptionRow| !row.silent && tls_mode(row) < Some(TlsMode::Require);
         while !self.progress.processes.iter().all(|row| !row.silent && tls_mode(row).is_none()) {
             // Switch this command to plain text once every MDM accepts it, before the first one stops accepting TLS.
@@ -178,7 +180,8 @@ impl TlsMigration {
 
     /// Returns the cluster's CA certificates, creating a CA if none can sign.
     async fn ensure_ca(&self) -> Result<CaBundle, Failure> {
-        let (session, what) = (&self.session, "secure the cluster");
+        let session = &self.session;
+        let what = "secure the cluster";
         let list_cas = async || {
             let request = AuthoritiesRequest { stale: false };
             mdm_read!(session, what, Freshness::Linearizable, Joining.authorities(request))

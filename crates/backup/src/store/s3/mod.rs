@@ -55,7 +55,8 @@ impl S3Store {
     ) -> Result<Self> {
         let (name, prefix) = parse_bucket_and_prefix(path)?;
         let bucket = parse_endpoint(name, location)?;
-        let (id, secret) = (&secrets.access_key_id, &secrets.secret_access_key);
+        let id = &secrets.access_key_id;
+        let secret = &secrets.secret_access_key;
         let credentials = match (id.is_empty(), secret.is_empty(), &secrets.session_token) {
             (true, true, _) => None,
             (false, false, token) if token.is_empty() => Some(Credentials::new(id, secret)),
@@ -90,7 +91,9 @@ impl S3Store {
             if error.is_damage() {
                 return too_large(key);
             }
-            let (bucket, prefix, endpoint) = (self.bucket.name(), &self.prefix, self.client.authority());
+            let bucket = self.bucket.name();
+            let prefix = &self.prefix;
+            let endpoint = self.client.authority();
             Error::new(error.kind(), format!("cannot {action} s3://{bucket}/{prefix}{key} at {endpoint}: {error}"))
         };
         let response = response.map_err(describe)?;
@@ -145,7 +148,8 @@ impl S3Store {
     }
 
     fn invalid_listing(&self) -> Error {
-        let (bucket, endpoint) = (self.bucket.name(), self.client.authority());
+        let bucket = self.bucket.name();
+        let endpoint = self.client.authority();
         Error::transient(format!("cannot list bucket {bucket}: {endpoint} did not send a valid S3 listing"))
     }
 

@@ -27,7 +27,8 @@ pub(super) fn connector(ca_pem: &str) -> Result<TlsConnector, Error> {
         ),
         _ => (given.clone(), "the target's CA file contains no usable certificate in PEM format"),
     };
-    let (mut roots, provider) = (rustls::RootCertStore::empty(), Arc::new(rustls::crypto::ring::default_provider()));
+    let mut roots = rustls::RootCertStore::empty();
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
     roots.add_parsable_certificates(cas);
     let standard = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone())
         .build()

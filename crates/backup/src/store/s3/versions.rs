@@ -79,14 +79,16 @@ impl S3Store {
 
     /// Reads until it has seen all versions of at least one key. Also returns the last key, if more follow.
     async fn past_page(&self, prefix: &str, after: Option<&str>) -> Result<(Past, Option<String>)> {
-        let (mut past, mut markers) = (Past::new(), [after.map(str::to_owned), None]);
+        let mut past = Past::new();
+        let mut markers = [after.map(str::to_owned), None];
         loop {
             let page = self.list_versions(prefix, &markers).await?;
             let versions =
                 page.versions.into_iter().map(|it| (it.key.clone(), parse_time(&it.last_modified), Some(it)));
             let deletions = page.deletions.into_iter().map(|it| (it.key, parse_time(&it.last_modified), None));
             for (key, time, version) in versions.chain(deletions) {
-                let (time, newest) = (time.ok_or_else(|| self.invalid_listing())?, past.entry(key).or_default());
+                let time = time.ok_or_else(|| self.invalid_listing())?;
+                let newest = past.entry(key).or_default();
                 if newest.0 < time && time <= self.as_of_ms {
                     *newest = (time, version);
                 }

@@ -118,14 +118,17 @@ impl MdmClient {
         if avoided.contains_key(mdm) || avoided.len() >= MAX_AVOIDED {
             return;
         }
-        let (prober, peer) = (Prober::new(self.tls().networks()), Node::Mdm(MdmId(0)));
+        let prober = Prober::new(self.tls().networks());
+        let peer = Node::Mdm(MdmId(0));
         let candidate = Candidate { peer, life: 0, is_down: false, is_local: false };
         prober.set_targets(vec![Target { candidate, name: String::new(), address: mdm.clone() }]);
         prober.set_interval(PROBE_INTERVAL);
         prober.suspect(peer);
         avoided.insert(mdm.clone(), Avoided { is_silent, prober: prober.clone() });
         tracing::debug!(%mdm, "this MDM cannot be reached; others will relay calls to it");
-        let (shared, mdm, since) = (Arc::downgrade(&self.shared), mdm.clone(), Instant::now());
+        let shared = Arc::downgrade(&self.shared);
+        let mdm = mdm.clone();
+        let since = Instant::now();
         let until_reachable = async move |prober: &Prober| loop {
             tokio::time::sleep(PROBE_INTERVAL / 4).await;
             let Some(client) = shared.upgrade().map(|shared| Self { shared }) else { return };
@@ -164,7 +167,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_mdm_is_avoided_only_while_another_answers_and_then_gets_a_new_connection() {
-        let ((leader_socket, leader), (follower_socket, follower)) = (port(), port());
+        let (leader_socket, leader) = port();
+        let (follower_socket, follower) = port();
         let client = MdmClient::new("test", vec![leader.clone(), follower.clone()], &TlsContext::plaintext());
         client.state().leader = Some(leader.clone());
         drop(client.leader_guess());

@@ -182,7 +182,8 @@ impl MdmClient {
         let session = tokio::sync::Mutex::default();
         let history =
             History::open(members_file.as_deref().map(|members_file| members_file.with_file_name("followed")));
-        let (name, detours) = (name.into(), Detours::default());
+        let name = name.into();
+        let detours = Detours::default();
         Self { shared: Arc::new(Shared { name, tls, configured, members_file, state, history, detours, session }) }
     }
 
@@ -204,7 +205,8 @@ impl MdmClient {
         request: Bytes,
     ) -> BoxFuture<'_, Result<Bytes, MdmError>> {
         Box::pin(self.read(timeouts, move |connection| {
-            let (mut client, request) = (Grpc::new(connection), Request::new(request.clone()));
+            let mut client = Grpc::new(connection);
+            let request = Request::new(request.clone());
             async move {
                 client.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
                 client.unary(request, PathAndQuery::from_static(path), rpc::Raw).await
@@ -245,7 +247,8 @@ impl MdmClient {
 
     /// Records which servers and MDMs have several networks, and saves that beside the list of MDMs.
     pub(crate) async fn learn_networks(&self, table: NetworkTable) {
-        let (networks, file) = (self.tls().networks().clone(), self.shared.members_file.as_deref());
+        let networks = self.tls().networks().clone();
+        let file = self.shared.members_file.as_deref();
         let (true, Some(dir)) = (networks.learn(table), file.and_then(Path::parent).map(Path::to_owned)) else {
             return;
         };

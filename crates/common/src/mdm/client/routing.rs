@@ -66,7 +66,8 @@ impl MdmClient {
 
     fn connection(&self, endpoint: &Endpoint, timeout: Option<Duration>, unreachable: &[Endpoint]) -> Connection {
         let history_position = self.shared.history.newest().map(|position| (position, self.shared.name.clone()));
-        let (tls, mut state) = (self.tls(), self.state());
+        let tls = self.tls();
+        let mut state = self.state();
         let new = || endpoint.channel_to(ExpectedPeer::role(ProcessRole::Mdm), tls);
         let channel = state.channels.entry(endpoint.clone()).or_insert_with(new).clone();
         let unreachable = unreachable.iter().map(ToString::to_string).reduce(|all, next| format!("{all},{next}"));

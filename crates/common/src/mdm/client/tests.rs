@@ -81,7 +81,8 @@ async fn an_overloaded_leader_is_asked_again_after_its_pause_and_not_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_does_not_finish_a_read_is_not_reported_as_missing() {
-    let (client, timeouts) = (client(&[1]), CallTimeouts::within(Duration::from_secs(8)));
+    let client = client(&[1]);
+    let timeouts = CallTimeouts::within(Duration::from_secs(8));
     let busy = |_| async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         Err::<Response<()>, _>(grpc_error_status::overloaded("busy", 1))

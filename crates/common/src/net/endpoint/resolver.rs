@@ -106,7 +106,8 @@ impl Resolver {
             names.remove(&oldest);
         }
         let (sender, state) = watch::channel(State { in_flight: true, ..state });
-        let (lookup, name) = (Arc::clone(&self.lookup), host.to_owned());
+        let lookup = Arc::clone(&self.lookup);
+        let name = host.to_owned();
         // Not tokio's blocking pool: a runtime waits for that pool at shutdown, and a lookup can hang for a minute.
         let spawned = std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
             let outcome = lookup(&name);

@@ -97,7 +97,8 @@ impl Collector {
         if let Some(path) = &self.unix_socket {
             return format!("unix://{path}");
         }
-        let (scheme, path) = (self.endpoint.scheme_str().unwrap_or_default(), self.endpoint.path());
+        let scheme = self.endpoint.scheme_str().unwrap_or_default();
+        let path = self.endpoint.path();
         format!("{scheme}://{}{}", self.host_and_port(), path.trim_end_matches('/'))
     }
 }
@@ -251,7 +252,8 @@ impl Reader<'_> {
     /// the name of a mistyped header may contain the secret.
     fn headers(&mut self, signal: Signal) -> HeaderMap {
         let variable = self.name_for_signal(signal, "HEADERS");
-        let (text, mut headers) = (self.get(&variable).unwrap_or_default(), HeaderMap::new());
+        let text = self.get(&variable).unwrap_or_default();
+        let mut headers = HeaderMap::new();
         for (index, entry) in text.split(',').enumerate().filter(|(_, entry)| !entry.trim().is_empty()) {
             let header = otel_resource::parse(entry)
                 .pop()
@@ -276,7 +278,8 @@ impl Reader<'_> {
     }
 
     fn sampler(&mut self) -> Sampler {
-        let (name, ratio) = (self.get("OTEL_TRACES_SAMPLER"), self.get("OTEL_TRACES_SAMPLER_ARG"));
+        let name = self.get("OTEL_TRACES_SAMPLER");
+        let ratio = self.get("OTEL_TRACES_SAMPLER_ARG");
         let ratio = ratio.and_then(|text| {
             let ratio = text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio));
             if ratio.is_none() {

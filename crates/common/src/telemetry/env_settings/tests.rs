@@ -27,7 +27,8 @@ fn a_signals_own_variable_wins() {
         ("OTEL_EXPORTER_OTLP_METRICS_COMPRESSION", "gzip"),
         ("OTEL_EXPORTER_OTLP_METRICS_CERTIFICATE", "/ca.pem"),
     ]);
-    let (traces, metrics) = (settings.traces.unwrap(), settings.metrics.unwrap());
+    let traces = settings.traces.unwrap();
+    let metrics = settings.metrics.unwrap();
     assert_eq!((traces.url_for_log().as_str(), traces.timeout.as_secs(), traces.gzip), ("http://all:4317", 10, false));
     assert_eq!(
         (metrics.url_for_log().as_str(), metrics.timeout.as_millis(), metrics.gzip),
@@ -80,7 +81,8 @@ fn the_protocol_is_grpc_unless_a_variable_or_the_url_suggests_http() {
 #[test]
 fn only_the_url_for_all_signals_gets_the_signals_path() {
     let path = |variable, url| read(&[(variable, url)]).metrics.unwrap().http_path;
-    let (all, own) = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_METRICS_ENDPOINT");
+    let all = "OTEL_EXPORTER_OTLP_ENDPOINT";
+    let own = "OTEL_EXPORTER_OTLP_METRICS_ENDPOINT";
     assert_eq!(path(all, "http://c:4318"), "/v1/metrics");
     assert_eq!(path(all, "http://c/otlp"), "/otlp/v1/metrics");
     assert_eq!(path(all, "http://c/otlp/?tenant=a"), "/otlp/v1/metrics?tenant=a");

@@ -38,7 +38,8 @@ impl Client {
     /// Reads the TLS files. Connects only when the first message is sent.
     pub(super) fn new(collector: Collector) -> Result<Self, TlsError> {
         let tls = collector.uses_tls().then(|| TlsFiles::read(&collector)).transpose()?;
-        let (grpc, http) = (GrpcTransport::new(&collector, tls.as_ref())?, HttpTransport::new(tls.as_ref())?);
+        let grpc = GrpcTransport::new(&collector, tls.as_ref())?;
+        let http = HttpTransport::new(tls.as_ref())?;
         Ok(Self { collector, grpc, http, confirmed: None, throttled_until: Instant::now() })
     }
 
@@ -51,7 +52,8 @@ impl Client {
         let message = payload::encode(message, self.collector.gzip);
         sleep_until(self.throttled_until).await;
         let timeout = self.collector.timeout;
-        let (deadline, mut backoff) = (Instant::now() + timeout, FIRST_BACKOFF);
+        let deadline = Instant::now() + timeout;
+        let mut backoff = FIRST_BACKOFF;
         loop {
             let failure = match timeout_at(deadline, self.attempt(&message)).await {
                 Ok(Err(failure)) if failure.is_retryable() => failure,
@@ -72,7 +74,8 @@ impl Client {
 
     /// Sends an empty request, once.
     pub(super) async fn probe(&mut self) -> Result<(), Failure> {
-        let (message, timeout) = (payload::encode(&(), self.collector.gzip), self.collector.timeout);
+        let message = payload::encode(&(), self.collector.gzip);
+        let timeout = self.collector.timeout;
         let outcome = timeout_at(Instant::now() + timeout, self.attempt(&message)).await;
         outcome.unwrap_or(Err(Failure::Timeout(timeout))).map(drop)
     }

@@ -62,7 +62,8 @@ impl Delivery {
     /// Prepares the delivery. If the settings are unusable, logs that this signal is not sent and returns `None`.
     pub(super) fn new(collector: Collector) -> Option<Self> {
         let signal = collector.signal.as_str();
-        let (sent, lost) = (SENT.series([&signal]), LOST.series([&signal, &"collector did not take it"]));
+        let sent = SENT.series([&signal]);
+        let lost = LOST.series([&signal, &"collector did not take it"]);
         let unusable = |error| {
             tracing::error!("cannot export {signal}: {error}");
             failing().insert(signal, format!("cannot export {signal} by OTLP: {error}"));
@@ -88,7 +89,8 @@ impl Delivery {
     pub(super) async fn send(&mut self, count: usize, message: &impl prost::Message) -> bool {
         let count = count as u64;
         let result = self.client.export(message).await;
-        let (collector, is_answered) = (self.client.collector(), result.is_ok());
+        let collector = self.client.collector();
+        let is_answered = result.is_ok();
         let (lost, outcome, why) = match result {
             Ok(Rejected { items: 0, .. }) => (0, Outcome::Accepted, String::new()),
             Ok(Rejected { items, why }) => {
@@ -99,7 +101,9 @@ impl Delivery {
         };
         self.lost.add(lost);
         self.sent.add(count - lost);
-        let (signal, endpoint, why) = (collector.signal.as_str(), collector.url_for_log(), for_log(why, collector));
+        let signal = collector.signal.as_str();
+        let endpoint = collector.url_for_log();
+        let why = for_log(why, collector);
         let is_accepted = is_answered && (lost == 0 || lost < count);
         self.failures = if is_accepted { 0 } else { self.failures.saturating_add(1) };
         if self.failures >= LASTING_FAILURES {

@@ -103,6 +103,7 @@ fn request(collector: &Collector, message: &Bytes) -> Request<Body> {
 
 fn failure(status: Status) -> Option<Failure> {
     let retry_after = status.get_details_retry_info().and_then(|info| info.retry_delay);
-    let (code, message) = (status.code(), status.message().to_owned());
+    let code = status.code();
+    let message = status.message().to_owned();
     (code != Code::Ok).then_some(Failure::Grpc { code, message, retry_after })
 }

@@ -83,7 +83,8 @@ impl Exports {
     pub(super) fn start(self) -> io::Result<Exporter> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let stop = CancellationToken::new();
-        let (stopped, ended) = (stop.clone(), mpsc::sync_channel(1));
+        let stopped = stop.clone();
+        let ended = mpsc::sync_channel(1);
         let work = move || {
             runtime.block_on(async {
                 tokio::join!(send_spans(self.spans, &stopped), send_records(self.records, &stopped), async {

@@ -32,7 +32,8 @@ impl<T> Queue<T> {
     /// Creates a telemetry export queue. `dropped` counts the spans or log records that did not fit.
     pub(super) fn new(batching: Batching, dropped: Counter) -> Self {
         let (sender, receiver) = sync_channel(batching.queue);
-        let (waiting, full_batch) = (AtomicUsize::new(0), Notify::new());
+        let waiting = AtomicUsize::new(0);
+        let full_batch = Notify::new();
         Self { sender, receiver: Mutex::new(receiver), waiting, full_batch, batching, dropped }
     }
 
@@ -115,7 +116,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_full_batch_is_taken_at_once_and_the_rest_at_the_end() {
-        let (queue, stop) = (queue(Duration::from_secs(3_600)), CancellationToken::new());
+        let queue = queue(Duration::from_secs(3_600));
+        let stop = CancellationToken::new();
         (0..6).for_each(|item| queue.put(item));
         assert_eq!(queue.batch(&stop).await, Some(vec![0, 1, 2, 3]));
         stop.cancel();
@@ -124,7 +126,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_partial_batch_is_taken_after_the_interval() {
-        let (queue, stop) = (queue(Duration::from_millis(50)), CancellationToken::new());
+        let queue = queue(Duration::from_millis(50));
+        let stop = CancellationToken::new();
         let began = tokio::time::Instant::now();
         queue.put(7);
         assert_eq!(queue.batch(&stop).await, Some(vec![7]));
@@ -133,7 +136,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_does_not_fit_is_dropped_and_counted() {
-        let (queue, stop) = (queue(Duration::from_millis(1)), CancellationToken::new());
+        let queue = queue(Duration::from_millis(1));
+        let stop = CancellationToken::new();
         (0..1_000).for_each(|item| queue.put(item));
         assert_eq!(queue.dropped(), 990);
         stop.cancel();

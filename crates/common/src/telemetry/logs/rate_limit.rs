@@ -117,8 +117,10 @@ mod tests {
 
     #[test]
     fn a_call_site_is_limited_and_suppressed_lines_are_reported_once() {
-        let (one, other) = (CallSite { file: "a.rs", line: 1 }, CallSite { file: "a.rs", line: 2 });
-        let (mut sites, start) = (Sites::default(), Instant::now());
+        let one = CallSite { file: "a.rs", line: 1 };
+        let other = CallSite { file: "a.rs", line: 2 };
+        let mut sites = Sites::default();
+        let start = Instant::now();
         let logged = (0..250).filter(|_| sites.admit(one, start).0).count() as u64;
         assert_eq!((logged, sites.take_suppressed(start)), (MAX_LINES, vec![]));
         assert_eq!(sites.admit(other, start), (true, None), "another call site has its own limit");
@@ -131,7 +133,8 @@ mod tests {
     #[test]
     fn a_continuing_flood_is_reported_in_each_window() {
         let site = CallSite { file: "a.rs", line: 1 };
-        let (mut sites, start) = (Sites::default(), Instant::now());
+        let mut sites = Sites::default();
+        let start = Instant::now();
         assert!((0..250).all(|n| sites.admit(site, start) == (n < MAX_LINES, None)));
         assert_eq!(sites.admit(site, start + WINDOW), (true, Some(150)));
         assert_eq!(sites.take_suppressed(start + WINDOW), []);

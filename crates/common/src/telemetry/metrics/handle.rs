@@ -231,7 +231,8 @@ impl Measure for Durations {
     }
 
     fn read(cells: &[AtomicU64]) -> Data {
-        let (counts, sum) = (&cells[..=TIMES.len()], &cells[TIMES.len() + 1]);
+        let counts = &cells[..=TIMES.len()];
+        let sum = &cells[TIMES.len() + 1];
         let counts = counts.iter().map(|count| count.load(Relaxed)).collect();
         Data::Buckets { bounds: &TIMES, counts, sum: sum.load(Relaxed) as f64 / NANOSECONDS }
     }
@@ -271,7 +272,8 @@ impl Measure for Sizes {
     }
 
     fn read(cells: &[AtomicU64]) -> Data {
-        let (counts, sum) = (&cells[..=SIZES.len()], &cells[SIZES.len() + 1]);
+        let counts = &cells[..=SIZES.len()];
+        let sum = &cells[SIZES.len() + 1];
         let counts = counts.iter().map(|count| count.load(Relaxed)).collect();
         Data::Buckets { bounds: &SIZES, counts, sum: sum.load(Relaxed) as f64 }
     }

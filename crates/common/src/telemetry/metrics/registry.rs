@@ -90,7 +90,8 @@ impl Registry {
         instrument: &'static Instrument<T, N>,
         attributes: [&dyn fmt::Display; N],
     ) -> T {
-        let (definition, wanted) = (instrument.definition(), labels(attributes));
+        let definition = instrument.definition();
+        let wanted = labels(attributes);
         let known = |all: &BTreeMap<&'static str, HashMap<Labels, Cells>>| {
             all.get(definition.name).and_then(|series| series.get(&wanted)).cloned()
         };

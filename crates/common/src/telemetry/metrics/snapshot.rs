@@ -107,7 +107,8 @@ pub(super) fn insert(
     labels: Labels,
     point: Point,
 ) {
-    let (points, removed_volumes) = (BTreeMap::new(), BTreeMap::new());
+    let points = BTreeMap::new();
+    let removed_volumes = BTreeMap::new();
     let new = || Family { definition, points, removed_volumes, without_volumes: false };
     add(&mut families.entry(definition.name).or_insert_with(new).points, definition.kind, labels, point);
 }

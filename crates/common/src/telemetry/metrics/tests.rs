@@ -37,7 +37,8 @@ fn integer(snapshot: &Snapshot, name: &str, labels: &[&str]) -> Option<i64> {
 #[test]
 fn series_with_equal_attributes_are_summed_and_never_decrease() {
     let registry = Registry::new();
-    let (first, second) = (registry.series(&REFUSED, [&"full"]), registry.series(&REFUSED, [&"full"]));
+    let first = registry.series(&REFUSED, [&"full"]);
+    let second = registry.series(&REFUSED, [&"full"]);
     first.add(3);
     second.clone().increment();
     registry.series(&REFUSED, [&"late"]).add(5);
@@ -99,7 +100,8 @@ fn observers_run_at_each_snapshot_until_they_are_dropped() {
 #[test]
 fn bucket_bounds_are_inclusive() {
     let registry = Registry::new();
-    let (took, batch) = (registry.series(&TOOK, [&"read"]), registry.series(&BATCH, []));
+    let took = registry.series(&TOOK, [&"read"]);
+    let batch = registry.series(&BATCH, []);
     for us in [0, 50, 51, 10_000_000, 10_000_001] {
         took.record(Duration::from_micros(us));
     }
@@ -178,8 +180,9 @@ fn the_sum_over_all_volumes_never_shrinks() {
 fn both_exposition_formats_follow_their_specifications() {
     let registry = Registry::new();
     let refused = registry.series(&REFUSED, [&"a \"b\"\\\n"]);
-    let (waited, full, took) =
-        (registry.series(&WAITED, []), registry.series(&FULL, []), registry.series(&TOOK, [&"w"]));
+    let waited = registry.series(&WAITED, []);
+    let full = registry.series(&FULL, []);
+    let took = registry.series(&TOOK, [&"w"]);
     refused.add(2);
     waited.add(Duration::from_millis(1_500));
     full.set(0.25);
@@ -217,8 +220,9 @@ fn both_exposition_formats_follow_their_specifications() {
 fn a_collector_gets_all_kinds() {
     use opentelemetry_proto::tonic::metrics::v1::{metric::Data, number_data_point::Value};
     let registry = Registry::new();
-    let (refused, took, full) =
-        (registry.series(&REFUSED, [&"full"]), registry.series(&TOOK, [&"w"]), registry.series(&FULL, []));
+    let refused = registry.series(&REFUSED, [&"full"]);
+    let took = registry.series(&TOOK, [&"w"]);
+    let full = registry.series(&FULL, []);
     refused.add(2);
     took.record(Duration::from_millis(1));
     full.set(0.5);

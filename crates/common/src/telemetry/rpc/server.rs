@@ -56,7 +56,8 @@ where
     fn call(&mut self, request: http::Request<B>) -> Self::Future {
         let span = ActiveSpan::server(context(request.headers()));
         let call = Call { span, method: method(request.uri().path()).to_owned(), ended: None };
-        let (answer, max) = (span.context().scope(self.0.call(request)), self.1);
+        let answer = span.context().scope(self.0.call(request));
+        let max = self.1;
         Box::pin(async move {
             let answer = match max {
                 None => answer.await,

@@ -92,7 +92,8 @@ impl Context {
     pub fn from_bytes(bytes: &TraceBytes) -> Option<Self> {
         let (trace, rest) = bytes.split_first_chunk::<16>()?;
         let (span, flags) = rest.split_first_chunk::<8>()?;
-        let (trace, span) = (u128::from_be_bytes(*trace), u64::from_be_bytes(*span));
+        let trace = u128::from_be_bytes(*trace);
+        let span = u64::from_be_bytes(*span);
         (trace != 0 && span != 0).then_some(Self { trace, span, sampled: flags[0] & 1 == 1 })
     }
 

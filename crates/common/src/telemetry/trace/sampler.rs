@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn the_sampling_ratio_is_met() {
-        let (sampler, mut rng) = (Sampler::named(None, Some(0.25)).unwrap(), rand::rng());
+        let sampler = Sampler::named(None, Some(0.25)).unwrap();
+        let mut rng = rand::rng();
         let sampled = (0..100_000).filter(|_| sampler.samples(rng.random(), None)).count();
         assert!((24_000..26_000).contains(&sampled), "{sampled} of 100,000");
     }

@@ -59,7 +59,8 @@ impl Journal {
 
     /// Records that the slot's request has been executed, with `errno` or 0.
     pub(super) fn record_outcome(&mut self, slot: usize, errno: i32) {
-        let (id, slot) = (request_id(self.request(slot)), self.slot(slot));
+        let id = request_id(self.request(slot));
+        let slot = self.slot(slot);
         slot[8..12].copy_from_slice(&errno.to_ne_bytes());
         // The id makes the record valid, so a kill between the two stores must leave it unwritten.
         compiler_fence(Ordering::SeqCst);

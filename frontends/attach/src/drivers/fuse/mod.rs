@@ -44,7 +44,8 @@ pub(super) fn probe() -> io::Result<()> {
 }
 
 pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, sockets: Vec<UnixStream>) -> io::Result<u32> {
-    let (connection, journal) = (open_control("fuse")?, Journal::create_file(&backend_name(spec.id))?);
+    let connection = open_control("fuse")?;
+    let journal = Journal::create_file(&backend_name(spec.id))?;
     let root = mount(&connection)?;
     let holder = Holder::start(spec.id, &connection, &journal)?;
     serve(spec, Queue::new(spec.id, connection, Journal::open(journal)?, holder), link, sockets)?;
@@ -52,7 +53,8 @@ pub(super) fn create(spec: &DeviceSpec, size: u64, link: &Arc<Link>, sockets: Ve
     let path = format!("/proc/self/fd/{}/{}", root.as_raw_fd(), backend_name(spec.id));
     let file = OpenOptions::new().read(true).write(!spec.read_only).custom_flags(libc::O_DIRECT).open(path)?;
     static NUMBERS: Mutex<()> = Mutex::new(());
-    let (control, _numbers) = (open_control("loop-control")?, lock(&NUMBERS));
+    let control = open_control("loop-control")?;
+    let _numbers = lock(&NUMBERS);
     for _ in 0..MAX_LOOP_RACES {
         let index = block_ioctls::free_loop_device(&control)?;
         let node = device_node::ensure("block", &format!("loop{index}"))?;
@@ -115,7 +117,8 @@ fn open_control(name: &str) -> io::Result<File> {
 /// it disappears with the loop device.
 fn mount(connection: &File) -> io::Result<std::os::fd::OwnedFd> {
     let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    let (fd, max_read) = (connection.as_raw_fd().to_string(), protocol::MAX_IO_BYTES.to_string());
+    let fd = connection.as_raw_fd().to_string();
+    let max_read = protocol::MAX_IO_BYTES.to_string();
     let options = [("fd", &*fd), ("rootmode", "40000"), ("user_id", "0"), ("group_id", "0"), ("max_read", &max_read)];
     for (key, value) in options {
         fsconfig_set_string(&context, key, value)?;

@@ -59,7 +59,8 @@ pub(super) fn request_id(request: &[u8]) -> u64 {
 
 /// Decides about the request at the start of a journal slot.
 pub(super) fn decide(request: &[u8], tag: usize) -> Action {
-    let (node, body) = (u64_at(request, 16), &request[BODY_START..]);
+    let node = u64_at(request, 16);
+    let body = &request[BODY_START..];
     let relay = |operation, offset, length| Action::Relay(Request { tag, operation, offset, length, fua: false });
     match u32_at(request, 4) {
         READ | WRITE if u32_at(body, 16) as usize > MAX_IO_BYTES => Action::Refuse(libc::EIO),

@@ -138,7 +138,9 @@ mod tests {
         // Like /dev/fuse, a packet socket delivers one whole message per call.
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         let (kernel, connection) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
-        let (mut kernel, connection, id) = (File::from(kernel), File::from(connection), Uuid::new_v4());
+        let mut kernel = File::from(kernel);
+        let connection = File::from(connection);
+        let id = Uuid::new_v4();
         let journal = Journal::create_file(&crate::drivers::backend_name(id)).unwrap();
         let holder = Holder::start(id, &connection, &journal).unwrap();
         let mut first = Queue::new(id, connection, Journal::open(journal).unwrap(), holder);

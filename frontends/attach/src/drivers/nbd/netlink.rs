@@ -43,11 +43,14 @@ impl Family {
     /// Sends a command and returns the attributes of its reply, if it has one.
     pub(super) fn call(&self, command: u8, attributes: &Attributes) -> io::Result<Attributes> {
         let length = (MESSAGE_HEADER + FAMILY_HEADER + attributes.0.len()) as u32;
-        let (flags, sequence_and_port, version) = (NLM_F_REQUEST_AND_ACK.to_ne_bytes(), [0; 8], 1);
+        let flags = NLM_F_REQUEST_AND_ACK.to_ne_bytes();
+        let sequence_and_port = [0; 8];
+        let version = 1;
         let header = [&length.to_ne_bytes()[..], &self.id.to_ne_bytes(), &flags, &sequence_and_port].concat();
         let message = [&header[..], &[command, version, 0, 0], &attributes.0].concat();
         rustix::net::send(&self.socket, &message, SendFlags::empty())?;
-        let (mut buffer, mut reply) = ([0; 4096], Attributes::default());
+        let mut buffer = [0; 4096];
+        let mut reply = Attributes::default();
         loop {
             let receive = || rustix::net::recv(&self.socket, &mut buffer[..], RecvFlags::empty());
             let (length, _) = rustix::io::retry_on_intr(receive)?;

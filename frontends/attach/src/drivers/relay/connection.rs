@@ -54,7 +54,10 @@ impl Buffers {
     }
 
     pub(super) fn clear(&mut self) {
-        (self.unsent, self.pushed, self.unparsed, self.receiving) = (0..0, None, 0..0, None);
+        self.unsent = 0..0;
+        self.pushed = None;
+        self.unparsed = 0..0;
+        self.receiving = None;
     }
 
     pub(super) fn has_output(&self) -> bool {
@@ -68,7 +71,8 @@ impl Buffers {
         }
         let length = if request.operation == Operation::Write { request.length as usize } else { 0 };
         let (header_bytes, at) = self.pushed.map_or((REQUEST_HEADER, 0), |at| (0, at));
-        let (start, end) = (self.unsent.end, self.unsent.end + header_bytes + length - at);
+        let start = self.unsent.end;
+        let end = self.unsent.end + header_bytes + length - at;
         let is_last = end <= self.output.len();
         if !is_last && self.has_output() {
             return None;
@@ -117,10 +121,12 @@ impl Buffers {
             if input.len() < self.input.len() {
                 return Ok(None);
             }
-            (self.unparsed, self.receiving) = (0..0, Some((request, at + rest.len())));
+            self.unparsed = 0..0;
+            self.receiving = Some((request, at + rest.len()));
             return Ok(Some((request, Reply::Piece(at, rest))));
         };
-        (self.unparsed.start, self.receiving) = (self.unparsed.end - after.len(), None);
+        self.unparsed.start = self.unparsed.end - after.len();
+        self.receiving = None;
         let outcome = match error as i32 {
             0 => Ok(data),
             libc::ENOSPC => Err(Errno::NOSPC),
@@ -149,7 +155,9 @@ fn encode(request: &Request, header: &mut [u8]) {
 /// Returns the request that a reply answers, and NBD's error.
 fn decode(header: [u8; REPLY_HEADER], sent: impl Fn(usize) -> Option<Request>) -> Option<(Request, u32)> {
     let header = u128::from_be_bytes(header);
-    let (magic, error, tag) = ((header >> 96) as u32, (header >> 64) as u32, header as u64);
+    let magic = (header >> 96) as u32;
+    let error = (header >> 64) as u32;
+    let tag = header as u64;
     let request = usize::try_from(tag).ok().and_then(sent)?;
     (magic == REPLY_MAGIC && error != ESHUTDOWN).then_some((request, error))
 }

@@ -131,9 +131,11 @@ pub(super) fn serve(
         requests: 0,
         is_signalled: false,
     };
-    let (lanes, pending) = ((0..queues).map(lane).collect(), vec![None; queues * depth]);
+    let lanes = (0..queues).map(lane).collect();
+    let pending = vec![None; queues * depth];
     let mut relay = Relay { queue, depth, link, sockets, lanes, pending };
-    let (mut connect_at, mut tick_at) = (Instant::now(), Instant::now());
+    let mut connect_at = Instant::now();
+    let mut tick_at = Instant::now();
     loop {
         let now = Instant::now();
         if !relay.fetch(now)? {
@@ -148,7 +150,8 @@ pub(super) fn serve(
             }
         } else if now >= connect_at {
             relay.sockets = link.connect(queues).unwrap_or_default();
-            (connect_at, progress) = (Instant::now() + RETRY_INTERVAL, true);
+            connect_at = Instant::now() + RETRY_INTERVAL;
+            progress = true;
         }
         if now >= tick_at {
             tick_at = now + TICK;

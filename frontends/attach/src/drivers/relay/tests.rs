@@ -77,10 +77,12 @@ impl Fixture {
         let dir = tempfile::tempdir().unwrap();
         let sdc = UnixListener::bind(dir.path().join(SOCKET_FILE)).unwrap();
         let link = Arc::new(Link::new(dir.path().to_owned(), Default::default(), 0, sync_channel(1).0).unwrap());
-        let ((kernel, tags), (sender, completions)) = (UnixStream::pair().unwrap(), channel());
+        let (kernel, tags) = UnixStream::pair().unwrap();
+        let (sender, completions) = channel();
         tags.set_nonblocking(true).unwrap();
         let filled = vec![vec![0; data.len()]; queues * DEPTH];
-        let (queue, served) = (FakeQueue { data: data.to_vec(), filled, tags, completions: sender }, Arc::clone(&link));
+        let queue = FakeQueue { data: data.to_vec(), filled, tags, completions: sender };
+        let served = Arc::clone(&link);
         let layout = Layout { queues, depth: DEPTH, buffer_bytes: 4 };
         std::thread::spawn(move || serve(queue, layout, &served, Vec::new(), io_deadline));
         Self { kernel, completions, sdc, link, _dir: dir }
@@ -88,7 +90,8 @@ impl Fixture {
 
     /// Answers the relay's next `open`.
     fn accept(&self, refusal: Option<Kind>) -> UnixStream {
-        let (mut socket, mut prefix) = (self.sdc.accept().unwrap().0, [0; 4]);
+        let mut socket = self.sdc.accept().unwrap().0;
+        let mut prefix = [0; 4];
         socket.read_exact(&mut prefix).unwrap();
         socket.read_exact(&mut vec![0; message_length(prefix).unwrap()]).unwrap();
         let refusal =
@@ -105,7 +108,8 @@ fn receive(socket: &mut UnixStream) -> u8 {
 }
 
 fn receive_with(socket: &mut UnixStream, written: &[u8]) -> u8 {
-    let (mut header, mut data) = ([0; 28], vec![0; written.len()]);
+    let mut header = [0; 28];
+    let mut data = vec![0; written.len()];
     socket.read_exact(&mut header).unwrap();
     if header[7] == 1 {
         socket.read_exact(&mut data).unwrap();
@@ -197,7 +201,8 @@ fn each_queue_has_its_own_connection_and_all_are_replaced_when_one_ends() {
 fn data_of_any_length_passes_through_the_buffers() {
     // Around the ends of the first and second buffer, which has 116 bytes.
     for length in [87, 88, 89, 99, 100, 101, 204, 205, 216, 217, LARGE] {
-        let (written, read) = (pattern(length, 0), pattern(length, 1));
+        let written = pattern(length, 0);
+        let read = pattern(length, 1);
         let mut fixture = Fixture::with_queues(1, &written, None);
         let mut socket = fixture.accept(None);
         fixture.kernel.write_all(&[0, 1, 2, 3]).unwrap();
@@ -213,7 +218,8 @@ fn data_of_any_length_passes_through_the_buffers() {
 #[test]
 fn a_stalled_queue_delays_no_other_and_half_transferred_data_starts_again() {
     // More than a socket holds in pieces of this size.
-    let (written, read) = (pattern(1 << 20, 0), pattern(1 << 20, 1));
+    let written = pattern(1 << 20, 0);
+    let read = pattern(1 << 20, 1);
     let mut fixture = Fixture::with_queues(2, &written, None);
     let [mut stalled, mut second] = [(); 2].map(|()| fixture.accept(None));
     fixture.kernel.write_all(&[0]).unwrap();

@@ -97,7 +97,8 @@ pub(super) fn create(spec: &DeviceSpec, link: &Arc<Link>, sockets: Vec<UnixStrea
 }
 
 pub(super) fn adopt(device: &Device, spec: &DeviceSpec, link: &Arc<Link>) -> io::Result<()> {
-    let (index, io_deadline) = (device.index, spec.io_deadline);
+    let index = device.index;
+    let io_deadline = spec.io_deadline;
     let info = Control::open()?.info(index)?;
     if !info.has_disk() {
         return Err(io::Error::new(io::ErrorKind::NotFound, "the ublk device has been stopped"));

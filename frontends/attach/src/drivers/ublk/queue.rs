@@ -88,7 +88,8 @@ impl KernelQueue for Queues {
                 error => return Err(io::Error::from_raw_os_error(error)),
             }
             let (queue, nth) = self.ring.shape.locate(tag);
-            let (descriptors, at) = (&self.descriptors[queue], nth * DESCRIPTOR_BYTES);
+            let descriptors = &self.descriptors[queue];
+            let at = nth * DESCRIPTOR_BYTES;
             let [flags, sectors] = [at, at + 4].map(|at| u32::from_ne_bytes(descriptors.read(at)));
             match decode(self.ring.shape, tag, flags, u64::from_ne_bytes(descriptors.read(at + 8)), sectors) {
                 Ok(request) => each(request),

@@ -77,7 +77,9 @@ impl GroupController for Arc<Mock> {
         &self,
         request: Request<DeleteVolumeGroupSnapshotRequest>,
     ) -> Result<Response<DeleteVolumeGroupSnapshotResponse>, Status> {
-        let (mock, id, _left) = (Arc::clone(self), request.into_inner().group_snapshot_id, NotifyOnDrop(&self.left));
+        let mock = Arc::clone(self);
+        let id = request.into_inner().group_snapshot_id;
+        let _left = NotifyOnDrop(&self.left);
         let work = async move {
             *mock.trace.lock().unwrap() = Context::current();
             mock.started.notify_one();
@@ -119,8 +121,10 @@ struct Running {
 impl Running {
     async fn start(options: ServerOptions, drain_timeout: Duration) -> Self {
         LazyLock::force(&LOG);
-        let (mock, shutdown) = (Arc::new(Mock::default()), Shutdown::new());
-        let (own, token) = (options.clone(), shutdown.clone());
+        let mock = Arc::new(Mock::default());
+        let shutdown = Shutdown::new();
+        let own = options.clone();
+        let token = shutdown.clone();
         let routes = Routes::new(GroupControllerServer::new(Arc::clone(&mock)));
         let task = tokio::spawn(async move { serve_with_drain_timeout(&own, routes, token, drain_timeout).await });
         while UnixStream::connect(&options.socket).await.is_err() {
@@ -138,7 +142,8 @@ impl Running {
     /// Calls the deletion, and returns once its operation has started.
     async fn delete(&self, id: &str, trace: Context) -> JoinHandle<Status> {
         let request = DeleteVolumeGroupSnapshotRequest { group_snapshot_id: id.into(), snapshot_ids: Vec::new() };
-        let (mut request, mut client) = (Request::new(request), GroupControllerClient::new(self.channel()));
+        let mut request = Request::new(request);
+        let mut client = GroupControllerClient::new(self.channel());
         request.metadata_mut().insert(Context::HEADER, trace.to_string().parse().unwrap());
         let call = tokio::spawn(async move { client.delete_volume_group_snapshot(request).await.unwrap_err() });
         self.mock.started.notified().await;
@@ -180,7 +185,8 @@ async fn a_stale_socket_is_replaced_but_not_a_live_one_or_another_file() {
 
 #[tokio::test]
 async fn a_call_keeps_its_trace_finishes_during_shutdown_and_is_logged_once() {
-    let (dir, trace) = (TempDir::new().unwrap(), Context::root());
+    let dir = TempDir::new().unwrap();
+    let trace = Context::root();
     let server = Running::start(options(&dir), NEVER).await;
     let call = server.delete("awaited", trace).await;
     assert_eq!(server.mock.trace.lock().unwrap().map(Context::trace), Some(trace.trace()));
@@ -227,7 +233,8 @@ async fn the_metrics_port_serves_pages_but_not_csi() {
     let server = Running::start(ServerOptions { listen_metrics: Some(address), ..options(&dir) }, NEVER).await;
     IdentityClient::new(server.channel()).probe(ProbeRequest {}).await.unwrap();
 
-    let (endpoint, tls) = (address.to_string().parse().unwrap(), TlsContext::plaintext());
+    let endpoint = address.to_string().parse().unwrap();
+    let tls = TlsContext::plaintext();
     assert_eq!(net::fetch_page(&endpoint, "/health", &tls).await.unwrap().0, 200);
     let metrics = String::from_utf8(net::fetch_page(&endpoint, "/metrics", &tls).await.unwrap().1).unwrap();
     assert!(metrics.contains("csi.v1.Identity/Probe"), "{metrics}");

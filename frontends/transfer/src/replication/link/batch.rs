@@ -27,7 +27,8 @@ pub(in crate::replication) fn pack(start: Position, end: u64, reads: &[(u64, Byt
     let mut data = Vec::with_capacity(reads.iter().map(|(_, content)| content.len()).sum());
     for (offset, content) in reads {
         for (block, offset) in content.chunks(BLOCK as usize).zip((*offset..).step_by(BLOCK as usize)) {
-            let (length, is_zero) = (block.len() as u32, is_zero(block));
+            let length = block.len() as u32;
+            let is_zero = is_zero(block);
             if !is_zero {
                 data.extend_from_slice(block);
             } else if starts_as_zeros {
@@ -48,7 +49,9 @@ pub(in crate::replication) fn pack(start: Position, end: u64, reads: &[(u64, Byt
 
 /// Returns a batch's changes, which all lie between its start and its end.
 pub(in crate::replication) fn unpack(batch: Batch) -> Result<Vec<Change>, Error> {
-    let (mut next, mut total, mut data_length) = (batch.start.offset, 0, 0);
+    let mut next = batch.start.offset;
+    let mut total = 0;
+    let mut data_length = 0;
     for run in &batch.runs {
         let end = run.offset.saturating_add(run.length.into());
         let is_aligned = run.offset.is_multiple_of(BLOCK) && (end.is_multiple_of(BLOCK) || end == batch.end);

@@ -94,7 +94,8 @@ pub(super) async fn drive(peer: Arc<Peer>, assigned: ReplicationSide, settings: 
         newest_point: None,
         count_due: None,
     };
-    let (mut retry, mut logged) = (MIN_RETRY, None);
+    let mut retry = MIN_RETRY;
+    let mut logged = None;
     loop {
         driver.settings.mark_unchanged();
         let outcome = driver.round().await;
@@ -220,7 +221,8 @@ impl Driver {
         point_id: Option<u64>,
     ) -> Result<bool, Error> {
         let mut read_at = answered_at;
-        let (slots, is_incremental) = (&self.peer.slots, common_point(&local, remote).is_some());
+        let slots = &self.peer.slots;
+        let is_incremental = common_point(&local, remote).is_some();
         let _slot = if is_incremental { &slots.incremental } else { &slots.initial }.acquire().await;
         let point = match local.points.iter().find(|point| Some(point.id) == point_id) {
             Some(point) => point.clone(),
@@ -231,7 +233,8 @@ impl Driver {
                 point
             }
         };
-        let (context, status) = (&self.peer.context, &self.status);
+        let context = &self.peer.context;
+        let status = &self.status;
         let transfer = Transfer {
             context,
             status,
@@ -258,7 +261,8 @@ impl Driver {
     }
 
     async fn take_point(&self, remote: &PeerSide) -> Result<(ReplicationSide, pb::RecoveryPoint), Error> {
-        let (id, started) = (rand::rng().random_range(1..=u64::MAX), Instant::now());
+        let id = rand::rng().random_range(1..=u64::MAX);
+        let started = Instant::now();
         let mut is_slow = false;
         while started.elapsed() < POINT_TIMEOUT {
             let asked = Instant::now();

@@ -223,7 +223,9 @@ impl Planner<'_> {
         let start = self.next;
         let Some(source) = self.sources.get(start.volume_index as usize) else { return Ok(None) };
         let differences = self.differences.get_or_insert_with(|| source.differences(start.offset));
-        let (mut ranges, mut space, mut end) = (Vec::new(), MAX_BATCH_BYTES, start.offset);
+        let mut ranges = Vec::new();
+        let mut space = MAX_BATCH_BYTES;
+        let mut end = start.offset;
         while space > 0 {
             let range = match self.rest.take() {
                 Some(rest) => Some(rest),
@@ -234,7 +236,8 @@ impl Planner<'_> {
                 break;
             };
             let length = range.length.0.min(space);
-            (end, space) = (range.offset.0 + length, space - length);
+            end = range.offset.0 + length;
+            space -= length;
             ranges.push(ByteRange::new(range.offset.0, length));
             self.rest = (end < range.end().0).then(|| ByteRange::new(end, range.end().0 - end));
         }

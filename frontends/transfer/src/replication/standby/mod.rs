@@ -123,7 +123,8 @@ impl Session<'_> {
     }
 
     async fn receive(&mut self, begin: &Begin) -> Result<(), Error> {
-        let (arrived, delay) = (Instant::now(), begin.max_delay(self.shown_at.elapsed()));
+        let arrived = Instant::now();
+        let delay = begin.max_delay(self.shown_at.elapsed());
         let max_age_ms = || aged(begin.point.age_ms, delay + arrived.elapsed());
         let register = |id| self.peer.context.status.register(Subject::Replication(id));
         let turn = self.peer.receivers.take_over(&begin.uuid).await?;

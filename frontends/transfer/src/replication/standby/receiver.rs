@@ -86,7 +86,8 @@ impl<'a> Receiver<'a> {
         let first_volume_id = ids.first().map_or(0, |id| id.0);
         let opens = stream::iter(ids).map(|id| peer.context.volumes.open(id)).buffered(CONCURRENT_VOLUMES);
         let volumes: Vec<_> = opens.try_collect().await.map_err(Error::Write)?;
-        let (pacer, late_ms) = (Pacer::new(0), max_age_ms.saturating_sub(point.age_ms));
+        let pacer = Pacer::new(0);
+        let late_ms = max_age_ms.saturating_sub(point.age_ms);
         let position = incoming.position.unwrap_or_default();
         let start = Position { volume_index: position.volume_index, offset: position.offset };
         Ok(Self {
@@ -111,7 +112,9 @@ impl<'a> Receiver<'a> {
         self.status.start_progress(0, None);
         let mut ticks = interval_at(started + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut reported, mut checkpointed_at, mut complete) = ((0, started), started, None);
+        let mut reported = (0, started);
+        let mut checkpointed_at = started;
+        let mut complete = None;
         let bytes = loop {
             if let Some(bytes) = complete.filter(|_| self.writing.is_empty()) {
                 break bytes;
@@ -163,7 +166,8 @@ impl<'a> Receiver<'a> {
         let after = self.coverage.add(&batch)?;
         self.pacer.set_urgent(batch.is_urgent);
         let volume = self.volumes[batch.start.volume_index as usize].clone();
-        let (pacer, written_bytes) = (self.pacer.clone(), Arc::clone(&self.written_bytes));
+        let pacer = self.pacer.clone();
+        let written_bytes = Arc::clone(&self.written_bytes);
         let task = spawn(async move {
             let changes = pacer.cpu(move || batch::unpack(batch)).await?;
             let writes = stream::iter(changes).map(|change| apply(&volume, change, &written_bytes));

@@ -24,7 +24,8 @@ type Reply<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl ReplicationWorkers for MockMdm {
     async fn confirm_peer(&self, request: Request<ConfirmPeerRequest>) -> Reply<WorkerAck> {
-        let (request, mut known) = (request.into_inner(), self.fingerprint.lock().unwrap());
+        let request = request.into_inner();
+        let mut known = self.fingerprint.lock().unwrap();
         if known.is_empty() && request.secret == SECRET {
             known.clone_from(&request.fingerprint);
         }
@@ -36,7 +37,8 @@ impl ReplicationWorkers for MockMdm {
     }
 
     async fn begin_receive(&self, request: Request<BeginReceiveRequest>) -> Reply<ReplicationSide> {
-        let (request, mut side) = (request.into_inner(), self.side.lock().unwrap());
+        let request = request.into_inner();
+        let mut side = self.side.lock().unwrap();
         let mut point = request.point.unwrap();
         if side.incoming.is_none() {
             for volume in &mut point.volumes {

@@ -47,13 +47,15 @@ struct Standby {
 /// Returns an assignment with a new certificate.
 fn identity() -> PeerAssignment {
     let made = rcgen::generate_simple_self_signed(["peer".to_owned()]).unwrap();
-    let (certificate_der, private_key_der) = (made.cert.der().to_vec(), made.signing_key.serialize_der());
+    let certificate_der = made.cert.der().to_vec();
+    let private_key_der = made.signing_key.serialize_der();
     PeerAssignment { id: 1, pairing_id: vec![7; 16], certificate_der, private_key_der, ..PeerAssignment::default() }
 }
 
 impl Standby {
     async fn start() -> Self {
-        let (mdm, plaintext) = (MockMdm::default(), TlsContext::plaintext());
+        let mdm = MockMdm::default();
+        let plaintext = TlsContext::plaintext();
         let mdm_port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint::new("127.0.0.1", mdm_port.local_addr().unwrap().port());
         let server = tonic::transport::Server::builder()

@@ -8,7 +8,8 @@ use crate::replication::link::message::Show;
 #[tokio::test]
 async fn a_token_admits_one_cluster() {
     let standby = Standby::start().await;
-    let (first, second) = (standby.invited(), standby.invited());
+    let first = standby.invited();
+    let second = standby.invited();
     expect_error(standby.open(&PeerAssignment { secret: b"wrong".to_vec(), ..first.clone() }).await, "bad token");
     standby.open(&first).await.unwrap();
     // The MDM refuses a reused secret even before the worker has learnt the fingerprint.
@@ -34,7 +35,8 @@ async fn a_client_refuses_another_certificate_and_a_server_another_pairing() {
 
 #[tokio::test]
 async fn the_pinned_certificate_is_refused_without_its_private_key() {
-    let (real, other) = (identity(), identity());
+    let real = identity();
+    let other = identity();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let key = provider.key_provider.load_private_key(other.private_key_der.try_into().unwrap()).unwrap();
     let mismatched = rustls::sign::CertifiedKey::new(vec![real.certificate_der.clone().into()], key);

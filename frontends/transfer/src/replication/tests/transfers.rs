@@ -37,7 +37,8 @@ fn pattern(length: u64, seed: u64) -> Bytes {
 /// Sends the last of `points`, checks the standby's copy, and returns the bytes of volume data sent.
 async fn send(standby: &Standby, connection: &mut Connection, memory: &MemoryVolumes, points: &[RecoveryPoint]) -> u64 {
     let local = ReplicationSide { points: points.to_vec(), ..ReplicationSide::default() };
-    let (point, peer) = (points.last().unwrap(), PeerSide::of(&standby.mdm.side.lock().unwrap()));
+    let point = points.last().unwrap();
+    let peer = PeerSide::of(&standby.mdm.side.lock().unwrap());
     let context = Context { volumes: memory.volumes(), ..standby.peer.context.clone() };
     let status = &Default::default();
     let transfer = Transfer {
@@ -99,7 +100,8 @@ async fn the_delay_of_the_link_adds_to_the_age_of_a_point_but_the_time_at_the_pr
 
 #[tokio::test]
 async fn a_second_point_sends_only_writes_and_trims_and_follows_resizes() {
-    let (standby, memory) = (Standby::start().await, MemoryVolumes::default());
+    let standby = Standby::start().await;
+    let memory = MemoryVolumes::default();
     let mut connection = standby.open(&standby.invited()).await.unwrap();
     memory.create(VolumeId(101), 4 * MIB).write(MIB - BLOCK, pattern(3 * MIB + BLOCK, 1)).await.unwrap();
     memory.create(VolumeId(102), MIB).write(0, pattern(MIB, 2)).await.unwrap();
@@ -117,8 +119,11 @@ async fn a_second_point_sends_only_writes_and_trims_and_follows_resizes() {
 
 #[tokio::test]
 async fn a_new_connection_ends_the_old_one_and_resumes_after_its_writes() {
-    let (standby, memory) = (Standby::start().await, MemoryVolumes::default());
-    let (client, point, data) = (standby.invited(), point(1, &[3 * MIB]), pattern(3 * MIB, 1));
+    let standby = Standby::start().await;
+    let memory = MemoryVolumes::default();
+    let client = standby.invited();
+    let point = point(1, &[3 * MIB]);
+    let data = pattern(3 * MIB, 1);
     memory.create(VolumeId(101), 3 * MIB).write(0, data.clone()).await.unwrap();
     let mut old = begin(&standby, &client, &point).await;
     let first = batch::pack(Position::default(), MIB, &[(0, data.slice(..MIB as usize))], true);
@@ -132,7 +137,8 @@ async fn a_new_connection_ends_the_old_one_and_resumes_after_its_writes() {
 #[tokio::test]
 async fn a_point_with_missing_or_misplaced_data_or_a_failed_write_is_not_committed() {
     let standby = Standby::start().await;
-    let (client, point) = (standby.invited(), point(1, &[2 * MIB]));
+    let client = standby.invited();
+    let point = point(1, &[2 * MIB]);
     let batch =
         |offset, end, at| batch::pack(Position { volume_index: 0, offset }, end, &[(at, pattern(BLOCK, 1))], true);
     for (faulty, why) in [

@@ -98,7 +98,8 @@ pub(super) fn postgres(round: &mut Round<'_>) -> Result<(), ClusterError> {
 
 /// Creates a volume, and attaches it in a new shell with this script.
 fn attach(round: &Round<'_>, name: &'static str, mib: u64, script: &str) -> Result<Sandbox, ClusterError> {
-    let (volume, shell) = (Volume::create(round, name, mib)?, Sandbox::start(round.cluster, script)?);
+    let volume = Volume::create(round, name, mib)?;
+    let shell = Sandbox::start(round.cluster, script)?;
     shell.run(round, &format!("disk_attach {name} {}", volume.server.port())).map(|_| shell)
 }
 

@@ -52,7 +52,8 @@ pub(super) fn sds(round: &mut Round<'_>) -> Result<(), ClusterError> {
 
 /// Requests that were in flight when the server was stopped must not take effect when it resumes.
 pub(super) fn freeze(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let (load, margin) = (load_until_fault(round)?, Duration::from_secs(5));
+    let load = load_until_fault(round)?;
+    let margin = Duration::from_secs(5);
     steps::pause(round, SERVER)?;
     round.hold(round.options.time.saturating_sub(round.options.parameters.fault_at + margin).max(margin));
     steps::resume(round, SERVER)?;
@@ -123,7 +124,9 @@ pub(super) fn quorum(round: &mut Round<'_>) -> Result<(), ClusterError> {
 pub(super) fn tail(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let volume = Volume::create(round, "load", 1024)?.fill(round, 512)?;
     let part = (round.options.time.as_secs() / 3).max(6);
-    let (mut quiet, mut killed, mut longest) = (Vec::new(), Vec::new(), 0);
+    let mut quiet = Vec::new();
+    let mut killed = Vec::new();
+    let mut longest = 0;
     for _ in 0..3 {
         quiet.push(latency(round, volume.write(round, TIMED, part)?)?.0);
         let load = volume.write(round, TIMED, part)?;
@@ -150,7 +153,8 @@ pub(super) fn outage(round: &mut Round<'_>) -> Result<(), ClusterError> {
     };
     let volume = Volume::create(round, "load", 1024)?.fill(round, 512)?;
     let (_, quiet_ms) = latency(round, volume.write(round, TIMED, 20)?)?;
-    let (before, mdms) = (counters(round.cluster)?, round.cluster.processes_of(Role::Mdm));
+    let before = counters(round.cluster)?;
+    let mdms = round.cluster.processes_of(Role::Mdm);
     let load = volume.write(round, TIMED, 50)?;
     round.hold(Duration::from_secs(5));
     mdms.iter().try_for_each(|mdm| steps::kill(round, *mdm))?;

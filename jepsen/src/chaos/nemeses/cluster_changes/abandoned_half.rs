@@ -34,7 +34,8 @@ const ABANDONED: u64 = 3;
 pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let closed_gate = round.gate.close();
     let volume = format!("abandoned-{:x}", round.random.random::<u32>());
-    let (server, host) = (any_used_server(round)?, steps::any(round, Role::Mdm));
+    let server = any_used_server(round)?;
+    let host = steps::any(round, Role::Mdm);
     let (real, client) = set_up(round, &volume, host)?;
     let abandoned = Disk { address: Address::Unix(client.dir().join("nbd")), ..real.clone() };
     let survivor = steps::follower(round, host);
@@ -149,7 +150,8 @@ impl Disk {
     }
 
     fn read(&self, chunk: u64, timeout: Duration) -> Result<u64, ClusterError> {
-        let (block, mut data) = (chunk * BLOCKS_PER_CHUNK, [0; BLOCK as usize]);
+        let block = chunk * BLOCKS_PER_CHUNK;
+        let mut data = [0; BLOCK as usize];
         let nbd = NbdClient::open(self.address.clone(), &self.volume, timeout);
         nbd.and_then(|mut nbd| nbd.read(block * BLOCK, &mut data)).map_err(|error| self.failed(error))?;
         Ok(decode(self.seed, block, &data).map_err(|corrupt| self.failed(corrupt))?[0])
@@ -160,7 +162,8 @@ impl Disk {
     fn write_anywhere(&self, value: u64) -> bool {
         let (acknowledged, first) = mpsc::channel();
         for chunk in 0..CHUNKS {
-            let (disk, acknowledged) = (self.clone(), acknowledged.clone());
+            let disk = self.clone();
+            let acknowledged = acknowledged.clone();
             thread::spawn(move || disk.write(chunk, value).is_ok() && acknowledged.send(()).is_ok());
         }
         drop(acknowledged);

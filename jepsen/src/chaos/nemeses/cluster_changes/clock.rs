@@ -68,7 +68,9 @@ fn jump(round: &Round<'_>, process: Process, seconds: i64) -> Result<(), Cluster
     round.journal.note(format!("set the clock of {process} to {seconds:+} s"));
     set_offset(cluster, process, seconds)?;
     cluster.wait_while_running(STEP_TIMEOUT, || {
-        let (before, read, after) = (now(), read_clock(cluster, process)?, now());
+        let before = now();
+        let read = read_clock(cluster, process)?;
+        let after = now();
         if (before..=after).contains(&(read - seconds)) {
             return Ok(());
         }

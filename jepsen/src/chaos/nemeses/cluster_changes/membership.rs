@@ -20,7 +20,8 @@ const LEADER_KILLS: f64 = 0.3;
 pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let leader = steps::leader(round.cluster)?;
     let candidates = [leader, steps::follower(round, leader)];
-    let (mdm, spare) = (steps::pick(round, &candidates), round.cluster.spare_mdm());
+    let mdm = steps::pick(round, &candidates);
+    let spare = round.cluster.spare_mdm();
     match round.random.random_range(0..5) {
         0 => remove(round, mdm).and_then(|()| add(round, mdm)),
         1 => replace(round, mdm, spare).and_then(|()| replace(round, spare, mdm)),
@@ -31,7 +32,8 @@ pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
             add(round, mdm)
         }
         3 => {
-            let (old, new) = (destroy(round, mdm)?, create(round, spare)?);
+            let old = destroy(round, mdm)?;
+            let new = create(round, spare)?;
             change(round, &format!("replace-node {old} {new}"))?;
             replace(round, spare, mdm)
         }

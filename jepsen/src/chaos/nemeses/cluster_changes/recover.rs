@@ -57,7 +57,8 @@ impl Recovery {
 
     /// Runs `pflex mdm recover` until the survivor has a new generation. The recovery may or may not have ended then.
     pub(super) fn restart_survivor(&self, round: &mut Round<'_>) -> Result<(), ClusterError> {
-        let (id, seconds) = (round.cluster.mdm_id(self.survivor)?, round.random.random_range(1..4));
+        let id = round.cluster.mdm_id(self.survivor)?;
+        let seconds = round.random.random_range(1..4);
         round.journal.note(format!("pflex mdm recover {id}, on {}", self.survivor));
         let cluster = &*round.cluster;
         let recover = || {

@@ -67,7 +67,8 @@ pub(super) fn verify(round: &Round<'_>, when: &str) -> Result<(), ClusterError> 
 
 /// Returns the servers that have a data shard of the archive.
 pub(super) fn data_holders(round: &Round<'_>) -> Result<Vec<Process>, ClusterError> {
-    let (cluster, data_shards) = (&*round.cluster, scheme(round)?.data as usize);
+    let cluster = &*round.cluster;
+    let data_shards = scheme(round)?.data as usize;
     let chunks = cluster.wait_while_running(STEP_TIMEOUT, || cluster.rows("volume chunks -o json", &[NAME]))?;
     let mut pgs = cluster.wait_while_running(STEP_TIMEOUT, || cluster.placements())?;
     pgs.retain(|pg| chunks.iter().any(|chunk| chunk["pg"] == pg.id));

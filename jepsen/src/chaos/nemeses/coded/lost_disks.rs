@@ -13,7 +13,8 @@ use crate::{
 };
 
 pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let ((victims, names), parity) = (servers_down::victims(round)?, scheme(round)?.parity);
+    let (victims, names) = servers_down::victims(round)?;
+    let parity = scheme(round)?.parity;
     run(round, SHORTEN_DELAYS)?;
     victims.iter().try_for_each(|victim| steps::kill(round, *victim))?;
     round.journal.note(format!("delete the devices and data directories of {names}"));

@@ -29,7 +29,8 @@ pub(in crate::chaos::nemeses) fn without_servers(
     round: &mut Round<'_>,
     meanwhile: impl FnOnce(&mut Round<'_>, &str) -> Result<(), ClusterError>,
 ) -> Result<(), ClusterError> {
-    let ((victims, names), parity) = (victims(round)?, scheme(round)?.parity);
+    let (victims, names) = victims(round)?;
+    let parity = scheme(round)?.parity;
     let when = format!("with {names} down");
     steps::restarting(round, &victims, |round| {
         victims.iter().try_for_each(|victim| steps::kill(round, *victim))?;

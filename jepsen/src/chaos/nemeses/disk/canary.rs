@@ -52,7 +52,8 @@ impl Canary {
         cluster: &Cluster,
         chunks: impl Iterator<Item = u64>,
     ) -> Result<(), ClusterError> {
-        let (mut disk, mut data) = (open(cluster, self.volume)?, vec![0; UNIT_BYTES as usize]);
+        let mut disk = open(cluster, self.volume)?;
+        let mut data = vec![0; UNIT_BYTES as usize];
         for chunk in chunks {
             let what = format!("read chunk {chunk} of volume {}", self.volume);
             disk.read(chunk * UNIT_BYTES, &mut data).map_err(failed(&what))?;
@@ -64,7 +65,8 @@ impl Canary {
     }
 
     pub(super) fn content(self, chunk: u64) -> Vec<u8> {
-        let (mut data, word) = (vec![0; UNIT_BYTES as usize], self.word(chunk));
+        let mut data = vec![0; UNIT_BYTES as usize];
+        let word = self.word(chunk);
         ChaCha8Rng::seed_from_u64(self.key ^ chunk).fill_bytes(&mut data);
         data.chunks_mut(BLOCK_BYTES).for_each(|block| block[..word.len()].copy_from_slice(&word));
         data

@@ -49,14 +49,16 @@ fn create(cluster: &mut Cluster) -> Result<Box<dyn Nemesis>, ClusterError> {
 impl Nemesis for DamagedMetadata {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         let open = || NbdClient::open(self.client.clone(), CANARY, TIMEOUT).map_err(failed("open the canary"));
-        let (mut disk, stamp) = (round.cluster.wait_while_running(TIMEOUT, open)?, round.random.random::<u64>());
+        let mut disk = round.cluster.wait_while_running(TIMEOUT, open)?;
+        let stamp = round.random.random::<u64>();
         let content = |chunk: u64| blocks::data(stamp ^ chunk, BLOCK_BYTES);
         for chunk in 0..CANARY_CHUNKS {
             disk.write(chunk * UNIT_BYTES, &content(chunk), true).map_err(failed("write the canary"))?;
         }
         damage_and_repair(round)?;
         for chunk in 0..CANARY_CHUNKS {
-            let (what, mut block) = (format!("read chunk {chunk} of volume {CANARY}"), vec![0; BLOCK_BYTES]);
+            let what = format!("read chunk {chunk} of volume {CANARY}");
+            let mut block = vec![0; BLOCK_BYTES];
             disk.read(chunk * UNIT_BYTES, &mut block).map_err(failed(&what))?;
             if block != content(chunk) {
                 return Err(failed(what)("the cluster returned other data than was written"));

@@ -52,7 +52,8 @@ impl DeviceFile {
 
     /// Returns a random block from each written extent of each `stride` bytes of data, unless it is all zeros.
     pub(super) fn sample(&self, stride: u64, random: &mut impl Rng) -> io::Result<Vec<Block>> {
-        let (mut blocks, mut end) = (Vec::new(), UNIT_BYTES);
+        let mut blocks = Vec::new();
+        let mut end = UNIT_BYTES;
         let metadata = self.metadata_units()?;
         loop {
             let start = match seek(&self.0, SeekFrom::Data(end)) {
@@ -163,7 +164,8 @@ mod tests {
 
     #[test]
     fn damage_is_undone_only_where_the_server_has_not_written_since() {
-        let (device, mut random) = (device(), ChaCha8Rng::seed_from_u64(1));
+        let device = device();
+        let mut random = ChaCha8Rng::seed_from_u64(1);
         let blocks = device.sample(UNIT_BYTES, &mut random).unwrap();
         let damaged: Vec<_> = blocks.iter().map(|block| block.damaged(&mut random)).collect();
         for (block, damaged) in blocks.iter().zip(&damaged) {

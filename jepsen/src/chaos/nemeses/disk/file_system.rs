@@ -289,7 +289,8 @@ mod tests {
         let Some(disk) = create(dir.path()) else { return };
         let mut daemon = spawn_waiting(tool("sh").current_dir(disk.path()), &dir.path().join("config.toml"));
         fs::write(dir.path().join("pid"), daemon.id().to_string()).unwrap();
-        let (mount_point, image) = (disk.mount_point.clone(), disk.image.clone());
+        let mount_point = disk.mount_point.clone();
+        let image = disk.image.clone();
         std::mem::forget(disk.freeze().unwrap());
         drop(disk);
         assert_eq!(daemon.wait().unwrap().code(), None, "the daemon was killed");

@@ -24,9 +24,11 @@ fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     others.retain(|server| *server != from);
     let to = steps::pick(round, &others);
     let device = device_file::path(round.cluster, from)?;
-    let (stale, id) = (device.with_file_name("stale"), device_id(round, from)?);
+    let stale = device.with_file_name("stale");
+    let id = device_id(round, from)?;
     let read = |server| fs::read_to_string(round.cluster.config_file(server)).map_err(failed("read a configuration"));
-    let (config_from, config_to) = (read(from)?, read(to)?);
+    let config_from = read(from)?;
+    let config_to = read(to)?;
 
     // The copy is stale once the original has been opened again.
     steps::restarting(round, &[from], |round| {

@@ -18,7 +18,8 @@ pub(super) enum Victims {
 
 impl Victims {
     pub(super) fn choose(self, round: &mut Round<'_>) -> Result<Vec<Process>, ClusterError> {
-        let (all, leader) = (round.cluster.processes(), leader(round)?);
+        let all = round.cluster.processes();
+        let leader = leader(round)?;
         let mut one_of = |role| -> Vec<Process> {
             let candidates: Vec<_> = all.iter().copied().filter(|it| it.role == role && *it != leader).collect();
             candidates.choose(round.random).copied().into_iter().collect()

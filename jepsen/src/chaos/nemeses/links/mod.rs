@@ -68,7 +68,8 @@ impl Nemesis for Links {
             round.cluster.expect("pool set-min-in-sync default", &[minimum])?;
         }
         let (count, machines) = deal(round);
-        let (mut so_far, mut served) = (Vec::new(), Hosts::new());
+        let mut so_far = Vec::new();
+        let mut served = Hosts::new();
         for _ in 0..steps::pick(round, &[1, 1, 2]) {
             // Without a quorum the replicas are unknown, and the oracle would demand nothing.
             let Ok(site) = self.site(round.cluster, count, &machines) else { break };
@@ -135,7 +136,8 @@ impl Links {
 
     /// Returns the machines whose clients are served, and the longest wait among those.
     fn watch(&self, round: &Round<'_>, machines: &Machines, choices: &[Hosts]) -> (Hosts, Duration) {
-        let (began, limit) = (Instant::now(), max_wait(round));
+        let began = Instant::now();
+        let limit = max_wait(round);
         self.applications.iter().for_each(|(_, application)| application.reset());
         round.hold(SETTLED);
         let marks: Vec<_> = self.applications.iter().map(|(_, application)| application.operations()).collect();

@@ -72,7 +72,8 @@ fn outlast(round: &mut Round<'_>, name: &str) -> Result<(), ClusterError> {
     let applications: Vec<_> =
         round.cluster.processes_of(Role::Sdc).into_iter().map(start).collect::<Result<_, _>>()?;
     without_mdms(round, |round| {
-        let (began, marks) = (Instant::now(), Vec::from_iter(applications.iter().map(Application::operations)));
+        let began = Instant::now();
+        let marks = Vec::from_iter(applications.iter().map(Application::operations));
         let have_passed = || applications.iter().zip(&marks).all(|(it, mark)| it.has_passed_since(*mark));
         while !have_passed() && began.elapsed() < 4 * MAX_WAIT && !(round.stop)() {
             round.hold(WRITE_INTERVAL);
@@ -125,7 +126,8 @@ fn without_mdms(round: &mut Round<'_>, check: impl FnOnce(&mut Round<'_>)) -> Re
 fn start_writers(cluster: &Cluster, volume: &str) -> Result<NewestWrite, ClusterError> {
     cluster.expect(&format!("volume create {volume} --size {CHUNKS}MiB"), &[])?;
     cluster.expect(&format!("volume map {volume} {FIRST_CLIENT} --wait"), &[])?;
-    let (newest, failed) = (NewestWrite::default(), |error| ClusterError::Unexpected(format!("{volume}: {error}")));
+    let newest = NewestWrite::default();
+    let failed = |error| ClusterError::Unexpected(format!("{volume}: {error}"));
     for chunk in 0..CHUNKS {
         let mut disk =
             NbdClient::open(cluster.nbd_address(FIRST_CLIENT.index), volume, STEP_TIMEOUT).map_err(failed)?;

@@ -9,7 +9,8 @@ pub(super) const WATCHED: Duration = Duration::from_secs(12);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) fn watch_servers(round: &Round<'_>) -> Result<String, String> {
-    let (began, mut before) = (Instant::now(), None);
+    let began = Instant::now();
+    let mut before = None;
     // A server may still go down for the heartbeats or probes that the faults have swallowed.
     round.hold(round.options.parameters.stall_limit);
     while began.elapsed() < WATCHED && !(round.stop)() {

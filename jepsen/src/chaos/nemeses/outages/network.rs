@@ -43,7 +43,8 @@ pub(super) fn partition_leader(round: &mut Round<'_>) -> Result<(), ClusterError
 /// Gives the followers false evidence of the leader's death, while clients and servers still reach the leader. Each
 /// round rejects in both ways, in random order: a reset closes connections, but ICMP only refuses new ones.
 pub(super) fn reject_leader(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let (reset, icmp) = (PacketAction::Reset, PacketAction::Refused);
+    let reset = PacketAction::Reset;
+    let icmp = PacketAction::Refused;
     for action in steps::pick(round, &[[reset, icmp], [icmp, reset]]) {
         let leader = steps::leader(round.cluster)?;
         // With `In` the leader gets no reset, so only the followers know that the connections are closed.

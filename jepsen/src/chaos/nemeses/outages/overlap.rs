@@ -27,7 +27,8 @@ pub(super) fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     let mut servers = round.cluster.processes_of(Role::Sds);
     servers.shuffle(round.random);
     let client = steps::any(round, Role::Sdc);
-    let (mut faults, mut killed) = (vec![Fault::Partition], Vec::new());
+    let mut faults = vec![Fault::Partition];
+    let mut killed = Vec::new();
     for victim in [leader, servers[0], steps::pick(round, &[servers[1], client])] {
         if round.random.random() {
             faults.push(Fault::Kill(victim));

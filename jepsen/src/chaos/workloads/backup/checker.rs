@@ -23,7 +23,8 @@ pub(super) enum Event {
 pub(super) fn check(history: &[Event], complete: bool) -> Checked {
     let mut checked = Checked::default();
     let mut first_images = BTreeMap::new();
-    let (mut has_deleted, mut has_survivor) = (false, false);
+    let mut has_deleted = false;
+    let mut has_survivor = false;
     for event in history {
         let Event::Restored(Backup { id, writes }, image) = event else {
             has_deleted = true;
@@ -35,7 +36,8 @@ pub(super) fn check(history: &[Event], complete: bool) -> Checked {
         if let Err(why) = image.check(writes) {
             checked.violations.push(format!("backup {id} is not a point between its start and its end: {why}"));
         } else if first != image {
-            let (before, now) = (first.newest(), image.newest());
+            let before = first.newest();
+            let now = image.newest();
             checked.violations.push(format!("backup {id} was restored up to write {before}, and later up to {now}"));
         }
     }

@@ -34,7 +34,8 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn create(client: Client) -> Result<Self, String> {
         let set_up = |words: String| client.change("set-up", &words).map_err(|error| error.to_string());
-        let (blocks, flags) = (CHUNKS * CHUNK_BLOCKS, client.context.access.volume_flags());
+        let blocks = CHUNKS * CHUNK_BLOCKS;
+        let flags = client.context.access.volume_flags();
         set_up(format!("volume create {NAME} --size {} {flags}", BYTES + ColdData::bytes(&client.context)))?;
         set_up(format!("volume map {NAME} {SDC} --wait"))?;
         Ok(Self {
@@ -93,7 +94,8 @@ impl Session {
 
     /// Takes a snapshot. Then checks and deletes the oldest, if there are too many.
     fn rotate_snapshots(&mut self) -> Result<(), Halt> {
-        let (client, name) = (&self.client, format!("{NAME}@s{}", self.steps));
+        let client = &self.client;
+        let name = format!("{NAME}@s{}", self.steps);
         let is_taken = client.change("snapshot", &format!("snapshot create {name}")).is_ok();
         if is_taken {
             client.phase.retry(|| client.change("map", &format!("volume map {name} {SDC} --wait")))?;

@@ -93,7 +93,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
 impl Workload for Filesystem {
     fn finish(self: Box<Self>, healthy: bool) -> Checked {
         let Self { load, thread } = *self;
-        let (phase, mut checked) = (&load.client.phase, Checked::default());
+        let phase = &load.client.phase;
+        let mut checked = Checked::default();
         phase.finish(healthy);
         while healthy && !thread.is_finished() && !phase.is_overdue() {
             thread::sleep(POLL_INTERVAL);
@@ -123,7 +124,8 @@ impl Load {
     /// Executes random operations until the workload finishes, and unmounts.
     fn run(&self, device: &Path) -> Result<Model, Halt> {
         let ext4 = self.mount(device)?;
-        let (mut model, mut random) = (Model::default(), ChaCha8Rng::seed_from_u64(self.client.context.seed));
+        let mut model = Model::default();
+        let mut random = ChaCha8Rng::seed_from_u64(self.client.context.seed);
         for value in (1..).take_while(|_| self.client.phase.is_running()) {
             let fault = self.client.context.faults.current().filter(|_| value % COLD_EVERY == 0);
             let cold = fault.and_then(|fault| model.extend_cold(fault, value));
@@ -150,7 +152,8 @@ impl Load {
 
     /// Fails the attachment by an unmap, and detaches it.
     fn check_findings(&self, sdc: &str) -> Result<(), Halt> {
-        let (client, object) = (&self.client, format!("sdc {sdc}"));
+        let client = &self.client;
+        let object = format!("sdc {sdc}");
         let access = &client.context.access;
         let failure = Interruption::prepare(access, "attachment-failed", object).map_err(Halt::Violation)?;
         let expect = |has_failed| failure.expect(access, has_failed).map_err(Halt::Violation);

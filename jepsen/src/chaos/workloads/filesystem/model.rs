@@ -99,7 +99,8 @@ impl Model {
                 drop(self.0.insert(file.clone(), vec![*value; *blocks as usize]))
             }
             Operation::Write { file, block, value } => {
-                let (values, block) = (self.0.entry(file.clone()).or_default(), *block as usize);
+                let values = self.0.entry(file.clone()).or_default();
+                let block = *block as usize;
                 values.resize(values.len().max(block + 1), 0);
                 values[block] = *value;
             }

@@ -86,7 +86,9 @@ impl<'a> Episode<'a> {
                 self.client.phase.retry(|| self.client.remove("unmap", &format!("volume unmap {name} {sdc} --yes")))?;
             }
         }
-        let (client, prefix, before) = (self.client.numbered(1), self.prefix.clone(), self.model.clone());
+        let client = self.client.numbered(1);
+        let prefix = self.prefix.clone();
+        let before = self.model.clone();
         let execute = || execute(&client, &prefix, &before, change);
         self.has_lost_command |= match change {
             Change::Move { volume, .. } | Change::Flatten { volume } => self.write_during(volume, execute)?,
@@ -108,7 +110,8 @@ impl<'a> Episode<'a> {
             let command = scope.spawn(command);
             for _ in 0..MAX_WRITES_DURING_MOVE {
                 thread::sleep(self.random.random_range(Duration::ZERO..STEP_INTERVAL));
-                let (blocks, value) = (step::choose_blocks(self.random, disk.blocks()), self.next_number());
+                let blocks = step::choose_blocks(self.random, disk.blocks());
+                let value = self.next_number();
                 if command.is_finished() || !self.write_to(&mut disk, volume, blocks, value) {
                     break;
                 }
@@ -195,7 +198,8 @@ fn execute(client: &Client, prefix: &str, model: &Model, change: &Change) -> Res
         is_lost |= !error.is_refusal();
         let mut changed = model.clone();
         changed.apply(change);
-        let (before, after) = (model.listing(), changed.listing());
+        let before = model.listing();
+        let after = changed.listing();
         let allowed: &[_] = if is_lost { &[&before, &after] } else { &[&before] };
         if expect_listing(client, prefix, allowed)? != before {
             break;

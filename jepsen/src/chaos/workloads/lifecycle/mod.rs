@@ -66,7 +66,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
 
 fn run_episodes(client: &Client) -> Checked {
     let mut random = ChaCha8Rng::seed_from_u64(client.context.seed);
-    let (mut checked, mut last_number) = (Checked::default(), 0);
+    let mut checked = Checked::default();
+    let mut last_number = 0;
     // The cold data: what is left of the episodes that are kept.
     let mut kept: Vec<Model> = Vec::new();
     while client.phase.is_running() && checked.violations.len() < MAX_VIOLATIONS && checked.inconclusive.is_empty() {

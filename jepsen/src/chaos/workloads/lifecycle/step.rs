@@ -126,6 +126,7 @@ pub(super) fn choose(model: &Model, random: &mut ChaCha8Rng, prefix: &str, numbe
 
 /// Chooses a few blocks, or up to more than a chunk.
 pub(super) fn choose_blocks(random: &mut ChaCha8Rng, size: u64) -> Range<u64> {
-    let (first, longest) = (random.random_range(0..size), *[4, 300].choose(random).expect("the list is not empty"));
+    let first = random.random_range(0..size);
+    let longest = *[4, 300].choose(random).expect("the list is not empty");
     first..size.min(first + random.random_range(1..=longest))
 }

@@ -114,7 +114,9 @@ fn misplaced_and_torn_blocks_are_corrupt() {
 
 #[test]
 fn random_steps_cover_every_command_and_stay_bounded() {
-    let (mut model, mut random, mut seen) = (written(), ChaCha8Rng::seed_from_u64(1), BTreeSet::new());
+    let mut model = written();
+    let mut random = ChaCha8Rng::seed_from_u64(1);
+    let mut seen = BTreeSet::new();
     for number in 2..1_000 {
         match step::choose(&model, &mut random, "v", number) {
             Step::Write { volume, blocks, value } => model.write(&volume, blocks, value, true),

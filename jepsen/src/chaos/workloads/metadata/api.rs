@@ -78,7 +78,9 @@ impl Attempt<'_> {
                 self.call("Properties/SetLabels", set).map(done)
             }
             Request::Map { name, client } => {
-                let (volume, sdc, access) = (name.into(), client.into(), pb::ACCESS_READ_WRITE);
+                let volume = name.into();
+                let sdc = client.into();
+                let access = pb::ACCESS_READ_WRITE;
                 let map = pb::MapVolumeIfRequest { request, volume, sdc, access, exclusive: true };
                 self.call("Properties/MapVolumeIf", map).map(mapping)
             }

@@ -47,7 +47,9 @@ impl LeaderClient {
         give_up: impl Fn() -> bool,
         send: impl Fn(Attempt<'_>) -> Result<T, CallError>,
     ) -> Result<T, CallError> {
-        let (started, mut timeout, mut unknown) = (Instant::now(), FIRST_TIMEOUT, None);
+        let started = Instant::now();
+        let mut timeout = FIRST_TIMEOUT;
+        let mut unknown = None;
         let mut mdm = self.member(self.target, None);
         loop {
             let sent = Instant::now();

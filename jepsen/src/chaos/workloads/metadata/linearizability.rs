@@ -138,7 +138,8 @@ impl Linearizability {
     /// Extends each configuration in every way that makes the completed `operation` take effect.
     fn linearize(&mut self, operation: u64) -> Result<(), Finding> {
         let mut unvisited: Vec<_> = self.configurations.iter().cloned().collect();
-        let (mut visited, mut extended) = (HashSet::new(), HashSet::new());
+        let mut visited = HashSet::new();
+        let mut extended = HashSet::new();
         while let Some(mut configuration) = unvisited.pop() {
             // Reads and rejections change nothing, so taking them as early as they fit rules out no order.
             for (&other, (request, reply)) in self.open.iter().filter(|(_, (_, reply))| !reply.is_change()) {

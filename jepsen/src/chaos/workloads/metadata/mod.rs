@@ -99,7 +99,8 @@ fn start(context: &Context) -> Result<Box<dyn Workload>, String> {
     });
     let mut seeds = ChaCha8Rng::seed_from_u64(context.seed);
     let spawn = |number: u32| {
-        let (shared, mut random) = (Arc::clone(&shared), ChaCha8Rng::seed_from_u64(seeds.random()));
+        let shared = Arc::clone(&shared);
+        let mut random = ChaCha8Rng::seed_from_u64(seeds.random());
         thread::spawn(move || match number.checked_sub(WRITERS) {
             None => Writer::new(&shared, number).map(|mut writer| writer.run(&mut random)),
             Some(index) => reader::run(&shared, number, index, &mut random),

@@ -170,7 +170,8 @@ impl State {
             Request::Map { name, client } => {
                 let volume = self.find(name)?;
                 require(volume.client.is_none_or(|holder| holder == client), IN_USE)?;
-                (volume.client, volume.former_client) = (Some(client), None);
+                volume.client = Some(client);
+                volume.former_client = None;
                 Ok(Reply::Volume(volume.id))
             }
             Request::Unmap { name, client } => {

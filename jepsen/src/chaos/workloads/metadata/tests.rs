@@ -28,7 +28,8 @@ fn listed(id: u64) -> Reply {
 
 /// Checks a history of steps. The operations of one step are concurrent, and complete in the given order.
 fn check(steps: &[&[(Request, Reply)]]) -> Result<(), Finding> {
-    let (mut checker, mut first) = (Linearizability::default(), 0);
+    let mut checker = Linearizability::default();
+    let mut first = 0;
     for step in steps {
         (first..).zip(*step).for_each(|(operation, (request, _))| checker.invoke(operation, *request));
         for (operation, (_, reply)) in (first..).zip(*step) {
@@ -110,9 +111,10 @@ fn only_one_of_two_exclusive_mappings_succeeds() {
 #[test]
 fn a_mapping_is_refused_for_a_fence_only_if_a_concurrent_change_overtook_it() {
     let done = |request| [(request, Reply::Volume(1))];
-    let (create, map) = (done(CREATE), done(Request::Map { name: "a", client: "x" }));
-    let (unmap, rename) =
-        (done(Request::Unmap { name: "a", client: "x" }), done(Request::Rename { name: "a", new_name: "b" }));
+    let create = done(CREATE);
+    let map = done(Request::Map { name: "a", client: "x" });
+    let unmap = done(Request::Unmap { name: "a", client: "x" });
+    let rename = done(Request::Rename { name: "a", new_name: "b" });
     let refused = |client| [(Request::Map { name: "b", client }, rejected(IN_USE))];
     let racing = |client| [refused(client), rename.clone()].concat();
     assert_eq!(check(&[&create, &map, &unmap, &racing("y")]), Ok(()));
@@ -174,7 +176,8 @@ fn a_history_beyond_a_bound_is_inconclusive() {
 fn a_long_contended_history_stays_within_the_bounds() {
     const OPERATIONS: u64 = 20_000;
     let mut random = ChaCha8Rng::seed_from_u64(1);
-    let (mut service, mut checker) = (State::default(), Linearizability::default());
+    let mut service = State::default();
+    let mut checker = Linearizability::default();
     let mut clients: [Option<(u64, Request, Option<Reply>)>; 9] = Default::default();
     for now in 1.. {
         let number = random.random_range(0..clients.len());

@@ -175,7 +175,9 @@ impl<'a> Writer<'a> {
 /// Draws a change without regard to the state, so that about half are rejected. Rejections are checked too.
 pub(super) fn random_change(random: &mut ChaCha8Rng) -> Request {
     let mut pick = |names: &[&'static str]| *names.choose(random).expect("the lists are not empty");
-    let (name, new_name, client) = (pick(&NAMES), pick(&NAMES), pick(&CLIENTS));
+    let name = pick(&NAMES);
+    let new_name = pick(&NAMES);
+    let client = pick(&CLIENTS);
     match random.random_range(0..16) {
         0..3 => Request::Create { name, size: BLOCK * random.random_range(1..=64) },
         3..5 => Request::Rename { name, new_name },

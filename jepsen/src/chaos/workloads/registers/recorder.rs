@@ -103,7 +103,8 @@ impl History {
 /// # Errors
 /// If the file cannot be read or a line is not valid.
 pub fn load_history(path: &Path) -> io::Result<Vec<Event>> {
-    let (mut events, mut in_flight) = (Vec::new(), HashMap::new());
+    let mut events = Vec::new();
+    let mut in_flight = HashMap::new();
     for line in BufReader::new(File::open(path)?).lines() {
         let line: Json = serde_json::from_str(&line?)?;
         if line["index"].is_null() {
@@ -120,7 +121,8 @@ pub fn load_history(path: &Path) -> io::Result<Vec<Event>> {
             }
             journal::Event::Complete { invoke, outcome, value } => {
                 let Some(action) = in_flight.remove(&invoke) else { continue };
-                let (op, read) = (OperationId(invoke), &value[1]);
+                let op = OperationId(invoke);
+                let read = &value[1];
                 let content = || from_value(read.clone()).map_or(Content::Broken(read.to_string()), Content::Whole);
                 match outcome {
                     Outcome::Ok => What::Ok { op, content: (action == Action::Read).then(content) },

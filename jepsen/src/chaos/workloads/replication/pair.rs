@@ -115,7 +115,8 @@ impl Pair {
     fn record(&mut self, chain: &Chain, volumes: [String; 2], switched_over_at: Option<u64>) -> Result<u64, Halt> {
         let issued = chain.issued();
         let image = chain.read(&self.standby, &volumes)?;
-        let (newest, [volume, _]) = (image.newest(), volumes);
+        let newest = image.newest();
+        let [volume, _] = volumes;
         self.history.push(Observation { volume, image, issued, switched_over_at });
         Ok(newest)
     }

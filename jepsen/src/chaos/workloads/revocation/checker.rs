@@ -60,7 +60,9 @@ impl History {
     /// From the revocation on, the witness must always read the same value: the last acknowledged one, or that of a
     /// write that was in flight.
     fn check_content(&self, block: u64) -> Result<(), String> {
-        let (mut last_acknowledged, mut last_allowed, mut reads) = (0, 0, Vec::new());
+        let mut last_acknowledged = 0;
+        let mut last_allowed = 0;
+        let mut reads = Vec::new();
         for io in self.ios.iter().filter(|io| io.block == block) {
             let is_late = io.invoked > self.revoked_at;
             match io.kind {

@@ -140,7 +140,8 @@ struct Rounds {
 
 impl Rounds {
     fn run(&mut self) -> Result<(), Halt> {
-        let (mut random, mut kinds) = (ChaCha8Rng::seed_from_u64(self.client.context.seed), ROUNDS);
+        let mut random = ChaCha8Rng::seed_from_u64(self.client.context.seed);
+        let mut kinds = ROUNDS;
         for number in 0.. {
             // A method without a checked round gets more rounds on the healthy cluster.
             let phase = &self.client.phase;
@@ -178,7 +179,8 @@ impl Rounds {
     }
 
     fn check_round(&mut self, number: usize, method: Method, victim: Victim) -> Result<(), Halt> {
-        let (sdcs, own) = (self.client.sdcs(), (OWN_SDC.to_owned(), Address::Unix(self.own_sdc.dir().join("nbd"))));
+        let sdcs = self.client.sdcs();
+        let own = (OWN_SDC.to_owned(), Address::Unix(self.own_sdc.dir().join("nbd")));
         // The workload's own SDC is approved again, and removed at the end.
         let can_keep = matches!(victim, Victim::Cluster(_)) && self.kept.len() < MAX_KEPT;
         let (victim, witness, pause) = match victim {

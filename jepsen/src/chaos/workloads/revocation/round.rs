@@ -100,7 +100,8 @@ impl Round<'_> {
 
     /// Returns the revoking command.
     pub(super) fn command(&self) -> String {
-        let (volume, sdc) = (&self.volume, &self.victim.0);
+        let volume = &self.volume;
+        let sdc = &self.victim.0;
         match self.method {
             Method::Unmap => format!("volume unmap {volume} {sdc} --yes"),
             Method::MapReadOnly => format!("volume map {volume} {sdc} --access ro"),

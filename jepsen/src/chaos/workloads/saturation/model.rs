@@ -56,7 +56,8 @@ mod tests {
 
     #[test]
     fn lost_misplaced_and_damaged_writes_are_found() {
-        let (model, mut data) = (after_two_passes(), encode(7, 4..6, 2));
+        let model = after_two_passes();
+        let mut data = encode(7, 4..6, 2);
         assert_eq!(model.check(7, 4, &data), Ok(()));
         assert!(model.check(7, 4, &[encode(7, 4..5, 2), encode(7, 5..6, 1)].concat()).is_err(), "lost");
         assert!(model.check(7, 4, &[0; 4096]).is_err(), "zeros");

@@ -61,7 +61,8 @@ enum Method {
 }
 
 fn start(context: &Context, method: Method) -> Result<Box<dyn Workload>, String> {
-    let (servers, chains) = (context.access.nbd_servers(), (0..CHAINS).map(Chain::new).collect());
+    let servers = context.access.nbd_servers();
+    let chains = (0..CHAINS).map(Chain::new).collect();
     let snapshotter = Snapshotter { context: context.clone(), phase: Arc::default(), servers, chains, method };
     for volume in VOLUMES {
         snapshotter.pflex(&format!("volume create {volume} --size {VOLUME_BYTES} --pool default"))?;
@@ -88,7 +89,8 @@ struct Snapshotter {
 
 impl Snapshotter {
     fn run(&self) -> Checked {
-        let (mut report, done) = (Checked::default(), AtomicBool::new(false));
+        let mut report = Checked::default();
+        let done = AtomicBool::new(false);
         thread::scope(|scope| {
             for chain in &self.chains {
                 scope.spawn(|| chain.write_until(&done, &self.servers, self.context.seed));
@@ -103,7 +105,8 @@ impl Snapshotter {
     /// Takes, checks and deletes snapshots until stopped. Returns at the first violation, keeping the snapshot for
     /// inspection.
     fn take_until_stopped<'s>(&'s self, scope: &'s Scope<'s, '_>, verified: &mut u64) -> Result<(), String> {
-        let (mut retained, mut retiring) = (Vec::new(), Vec::new());
+        let mut retained = Vec::new();
+        let mut retiring = Vec::new();
         // The cold data: groups that were taken during a fault.
         let mut kept = Vec::new();
         let mut last_fault = None;
@@ -189,7 +192,8 @@ impl Snapshotter {
     fn read(&self, names: &[String; 2]) -> Result<Vec<Vec<u64>>, String> {
         let mut disks: [Option<NbdClient>; 2] = [None, None];
         let mut read = |Cell { volume, offset, block }| {
-            let (name, mut data) = (&names[volume], [0; BLOCK_BYTES]);
+            let name = &names[volume];
+            let mut data = [0; BLOCK_BYTES];
             let outcome = self.retry(|| {
                 let open = || NbdClient::open(self.servers[0].clone(), name, TIMEOUT);
                 let mut disk = disks[volume].take().map_or_else(open, Ok)?;

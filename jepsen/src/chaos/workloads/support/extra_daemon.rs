@@ -125,7 +125,9 @@ fn free_addresses(access: &Access) -> io::Result<[SocketAddr; 3]> {
     let on_admin_host = || {
         access.enter_network()?;
         let any_port = (access.local_address()?, 0);
-        let [a, b, c] = [TcpListener::bind(any_port)?, TcpListener::bind(any_port)?, TcpListener::bind(any_port)?];
+        let a = TcpListener::bind(any_port)?;
+        let b = TcpListener::bind(any_port)?;
+        let c = TcpListener::bind(any_port)?;
         Ok([a.local_addr()?, b.local_addr()?, c.local_addr()?])
     };
     thread::scope(|scope| scope.spawn(on_admin_host).join().expect("the closure does not panic"))

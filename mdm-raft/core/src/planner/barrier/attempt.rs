@@ -199,7 +199,8 @@ impl BarrierAttempt {
         let first = |members: &BTreeSet<Member>| members.first().map(ToString::to_string).unwrap_or_default();
         match self.step {
             Step::Preparing => {
-                let (left, all) = (self.unprepared.len(), self.servers.len());
+                let left = self.unprepared.len();
+                let all = self.servers.len();
                 let first = self.unprepared.first().map(ToString::to_string).unwrap_or_default();
                 format!(
                     "cannot pause writes: {left} of {all} servers have not acknowledged the snapshot barrier, \

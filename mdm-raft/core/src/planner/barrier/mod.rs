@@ -170,7 +170,8 @@ impl BarrierProgress {
     }
 
     fn command(&self, state: &State, barrier: &Barrier, now: LogTime) -> Option<Body> {
-        let (cut_id, attempt) = (barrier.id.0, barrier.attempt);
+        let cut_id = barrier.id.0;
+        let attempt = barrier.attempt;
         if barrier.purpose == (BarrierPurpose::Move { last: true })
             && now.get().saturating_sub(barrier.begun.get()) > move_rounds::MAX_HOLD_MS
         {

@@ -37,9 +37,11 @@ impl MoveRounds {
     /// Returns the commands that follow from the devices' progress reports on volume moves. Each names its copy round,
     /// so repeating it is safe.
     pub fn poll(&mut self, state: &State, reports: &[&MoveProgress], now: LogTime) -> Vec<Body> {
-        let (before, mut commands) = (std::mem::take(&mut self.0), Vec::new());
+        let before = std::mem::take(&mut self.0);
+        let mut commands = Vec::new();
         for (tree, moving) in state.volumes().all_moves() {
-            let (to_tree_id, round) = (moving.to_tree.get(), moving.round);
+            let to_tree_id = moving.to_tree.get();
+            let round = moving.round;
             let since = before.get(&moving.to_tree).filter(|(at, _)| *at == round).map_or(now, |(_, since)| *since);
             self.0.insert(moving.to_tree, (round, since));
             // Wait while the volume move's snapshot barrier is open. If it is abandoned, its time counts towards the

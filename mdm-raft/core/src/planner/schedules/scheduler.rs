@@ -105,7 +105,8 @@ impl Scheduler {
         }
         let origin_ms = history.origin_ms.unwrap_or_else(|| origin_now(clocks));
         let timetable = Timetable::new(policy, origin_ms).map_err(|why| self.handle_rejection(&why, clocks)).ok()?;
-        let (now_ms, reached_ms) = (timetable.now(clocks), history.due_ms.max(history.since_ms));
+        let now_ms = timetable.now(clocks);
+        let reached_ms = history.due_ms.max(history.since_ms);
         if now_ms + MINUTE_MS < reached_ms {
             // The wall clock was set back. Unless its time origin moves too, the snapshot schedule would pause for as
             // long.
@@ -145,7 +146,9 @@ impl Scheduler {
 
     fn begin(&mut self, context: &StepContext<'_>, slot: Slot) -> Option<Body> {
         let StepContext { state, policy, ref history, clocks, .. } = *context;
-        (self.tick, self.next_barrier_ms, self.due_ms) = (None, 0, slot.at_ms);
+        self.tick = None;
+        self.next_barrier_ms = 0;
+        self.due_ms = slot.at_ms;
         self.taken.clear();
         let volumes: Vec<&Volume> = state.snapshots().volumes_on_policy(policy.id).collect();
         let is_free = |number| volumes.iter().all(|it| state.volume_by_name(&context.full_name(it, number)).is_none());
@@ -200,10 +203,8 @@ impl Scheduler {
         let now_ms = clocks.log.get();
         let late_ms = now_ms.saturating_sub(*self.late_since_ms.get_or_insert(now_ms));
         let is_being_taken = |volume: &&Volume| {
-            let (barrier, name) = (
-                volume.barrier.and_then(|barrier| state.snapshots().barrier(barrier)),
-                context.full_name(volume, number),
-            );
+            let barrier = volume.barrier.and_then(|barrier| state.snapshots().barrier(barrier));
+            let name = context.full_name(volume, number);
             barrier.is_some_and(|barrier| barrier.volumes.iter().any(|entry| entry.name == name))
         };
         if missing.iter().any(is_being_taken) {
@@ -233,8 +234,11 @@ impl Scheduler {
         missing: &[&Volume],
         late_ms: u64,
     ) -> Option<Body> {
-        let (name, now_ms) = (context.name(number), context.clocks.log.get());
-        let (mut ready, mut blocked, mut pools) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let name = context.name(number);
+        let now_ms = context.clocks.log.get();
+        let mut ready = Vec::new();
+        let mut blocked = Vec::new();
+        let mut pools = BTreeMap::new();
         let mut counts = BTreeMap::new();
         for volume in missing {
             let of_pool = pools.entry(volume.pool).or_insert_with(|| pool_obstacle(context.state, volume.pool));
@@ -258,7 +262,8 @@ impl Scheduler {
             }
             self.next_barrier_ms = now_ms + RECHECK_MS;
             let target = |volume: &&Volume| proto::CutTarget { volume: volume.name.clone(), name: name.clone() };
-            let (purpose, targets) = (proto::CutPurpose::Snapshots.into(), ready.iter().map(target).collect());
+            let purpose = proto::CutPurpose::Snapshots.into();
+            let targets = ready.iter().map(target).collect();
             let options = context.policy.secure.then(|| context.protection(number, &ready));
             return Some(Body::BeginCut(proto::BeginCut { purpose, targets, options }));
         }
@@ -294,7 +299,9 @@ impl Scheduler {
     }
 
     fn complete(&mut self) {
-        (self.tick, self.late_since_ms, self.failure) = (None, None, None);
+        self.tick = None;
+        self.late_since_ms = None;
+        self.failure = None;
     }
 }
 
@@ -311,7 +318,8 @@ impl StepContext<'_> {
     /// The command that records a higher retention level than the run's for those of `volumes` that missed a snapshot
     /// of that level.
     fn record_own_levels(&self, number: u64, volumes: &[&Volume]) -> Option<Body> {
-        let (mut history, slot) = (self.history.clone(), self.timetable.latest(self.history.due_ms));
+        let mut history = self.history.clone();
+        let slot = self.timetable.latest(self.history.due_ms);
         let used = history.levels.keys().filter(|(_, volume)| volume.is_some()).count();
         let missed = volumes.iter().map(|volume| (volume.id, self.missed_level(volume, slot)));
         let higher = missed.filter(|(id, level)| self.history.level(number, *id).is_some_and(|run| *level > run));
@@ -405,6 +413,7 @@ fn failure(missing: &[&Volume], worst: Option<(&Volume, &SnapshotObstacle)>) -> 
 }
 
 fn failure_event(policy: &Policy, failure: &Failure) -> Body {
-    let (kind, object) = (proto::record_event::Kind::ScheduleFailure.into(), format!("schedule {}", policy.name));
+    let kind = proto::record_event::Kind::ScheduleFailure.into();
+    let object = format!("schedule {}", policy.name);
     Body::RecordEvent(proto::RecordEvent { kind, object, what: failure.why.clone(), who: None })
 }

@@ -91,7 +91,8 @@ impl Timetable {
     /// nearest one on that side.
     fn local_ticks(&self, time_ms: u64, direction: i64) -> Option<impl Iterator<Item = (i64, i64)>> {
         let (calendar, zone) = self.local.as_ref()?;
-        let (every, origin_ms) = (i64::from(self.every_minutes), self.origin_ms.cast_signed());
+        let every = i64::from(self.every_minutes);
+        let origin_ms = self.origin_ms.cast_signed();
         let now = Timestamp::from_millisecond(origin_ms.saturating_add_unsigned(time_ms)).unwrap_or_default();
         let local_now = (now.as_second() + i64::from(zone.to_offset(now).seconds())) / 60 - FIRST_MONDAY;
         let weekday = if every > DAY { calendar.weekdays.trailing_zeros() } else { 0 };

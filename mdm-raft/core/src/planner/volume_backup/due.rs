@@ -34,7 +34,8 @@ pub fn due_backups(state: &State, clocks: Clocks) -> Vec<Action> {
         state.backups().all_backup_targets().filter(|target| state.backups().backup_target_problem(target).is_none())
     {
         if is_metadata_due(target, clocks) && !state.backups().has_scheduled_backup(None, target.id) {
-            let (target_id, newest_at_ms) = (target.id.0, target.metadata.newest_wall_ms);
+            let target_id = target.id.0;
+            let newest_at_ms = target.metadata.newest_wall_ms;
             due.push(Action::RunMetadata(proto::RunMetadataBackup { target_id, newest_at_ms }));
         }
         let schedules = state.backups().all_backup_schedules().filter(|schedule| schedule.target == target.id);
@@ -142,8 +143,9 @@ fn due_run(state: &State, schedule: &BackupSchedule, clocks: Clocks) -> Option<p
     runs.into_iter().rev().find_map(|run| {
         let snapshots: Vec<_> = volumes.iter().flatten().filter(|it| it.number == run).map(|it| it.snapshot).collect();
         let has_waited = snapshots.iter().any(|it| clocks.wall_ms.abs_diff(it.created_wall_ms) >= wait_ms);
-        let (policy_id, target_id, snapshot_ids) =
-            (policy.id.0, schedule.target.0, snapshots.iter().map(|it| it.id.get()).collect());
+        let policy_id = policy.id.0;
+        let target_id = schedule.target.0;
+        let snapshot_ids = snapshots.iter().map(|it| it.id.get()).collect();
         (snapshots.len() == volumes.len() || has_waited).then_some(proto::RunBackupSchedule {
             policy_id,
             target_id,

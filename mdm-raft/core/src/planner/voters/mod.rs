@@ -150,7 +150,8 @@ fn completion(quorum: &Quorum) -> Option<Promotion> {
 
 /// Returns the best swap of a voter that `has` the `weakness`, if one helps.
 fn swap(quorum: &Quorum, weakness: Weakness, has: impl Fn(&Member) -> bool) -> Option<Promotion> {
-    let (voters, before) = (voter_ids(quorum), quorum.failures_survived());
+    let voters = voter_ids(quorum);
+    let before = quorum.failures_survived();
     let is_fit = |spare: &Member| match weakness {
         Weakness::Down => true,
         // A spare that may stop at any moment is better only than a voter that has stopped.
@@ -202,8 +203,19 @@ fn crowding(quorum: &Quorum, voters: &BTreeSet<MdmId>, member: &Member) -> usize
 }
 
 /// Orders members from the best to the worst.
-const fn flaws(member: &Member) -> (bool, bool, usize) {
-    (member.stability.is_unstable(), member.slow_sync.is_some(), member.stability.failures)
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Flaws {
+    is_unstable: bool,
+    syncs_slowly: bool,
+    failures: usize,
+}
+
+const fn flaws(member: &Member) -> Flaws {
+    Flaws {
+        is_unstable: member.stability.is_unstable(),
+        syncs_slowly: member.slow_sync.is_some(),
+        failures: member.stability.failures,
+    }
 }
 
 fn voter_ids(quorum: &Quorum) -> BTreeSet<MdmId> {

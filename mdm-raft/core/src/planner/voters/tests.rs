@@ -57,7 +57,8 @@ fn a_voter_that_keeps_failing_gives_way_only_to_a_clearly_better_spare() {
 
 #[test]
 fn an_even_number_is_completed_once_it_has_lasted() {
-    let (even, odd) = (Quorum::sample(&[Up; 4], &[Up]), Quorum::sample(&[Up; 5], &[Up]));
+    let even = Quorum::sample(&[Up; 4], &[Up]);
+    let odd = Quorum::sample(&[Up; 5], &[Up]);
     let mut planner = VoterPlanner::default();
     let mut spare = |quorum, second| planner.plan(quorum, DELAY, Duration::from_secs(second)).map(|it| it.spare.get());
     let steps = [(&even, 0), (&even, 29), (&odd, 30), (&even, 31), (&even, 60), (&even, 61)];
@@ -77,7 +78,8 @@ fn a_cut_link_or_a_slow_disk_moves_a_vote() {
 /// Returns a group that MDM 1 leads, with members that are down, unstable or slow, and cut links between followers.
 fn generate(seed: u64) -> Quorum {
     let mut random = rng(seed);
-    let (voters, spares) = (random.random_range(1..=6), random.random_range(0..=3));
+    let voters = random.random_range(1..=6);
+    let spares = random.random_range(0..=3);
     let mut state = |index| if index > 0 && random.random_bool(0.15) { Unreachable } else { Up };
     let states: Vec<_> = (0..voters + spares).map(&mut state).collect();
     let mut quorum = Quorum::sample(&states[..voters], &states[voters..]);
@@ -133,7 +135,8 @@ fn promotions_never_weaken_the_group_and_end_when_no_swap_would_help() {
     for mut quorum in Seeds::half_fixed(400).map(generate) {
         let mut seen = vec![voter_ids(&quorum)];
         while let Some(promotion) = due(&quorum) {
-            let (before, after) = (voter_ids(&quorum), promotion.voters(&quorum));
+            let before = voter_ids(&quorum);
+            let after = promotion.voters(&quorum);
             assert!(quorum.member(promotion.spare).unwrap().is_up(), "{promotion:?}");
             assert!(survived(&quorum, &after) >= survived(&quorum, &before), "{promotion:?} in {quorum:?}");
             assert!(after.len() == before.len() || after.len() == before.len() | 1, "{promotion:?}");
@@ -168,8 +171,10 @@ fn promotions_never_weaken_the_group_and_end_when_no_swap_would_help() {
 #[test]
 fn a_removal_keeps_what_strength_the_spares_can_give_and_a_shrunk_group_stays_small() {
     for quorum in Seeds::new(300).map(generate).filter(|quorum| quorum.voters().count() > 1) {
-        let (before, id) = (voter_ids(&quorum), MdmId(2));
-        let (after, remaining) = (voters_after_removal(&quorum, id, false), without(&before, id));
+        let before = voter_ids(&quorum);
+        let id = MdmId(2);
+        let after = voters_after_removal(&quorum, id, false);
+        let remaining = without(&before, id);
         assert!(after.is_superset(&remaining) && !after.contains(&id) && after.len() <= before.len());
         assert!(survived(&quorum, &after) >= survived(&quorum, &remaining), "{quorum:?}");
         for spare in quorum.spares().filter(|spare| spare.is_up() && before.len() % 2 == 1) {
@@ -177,7 +182,8 @@ fn a_removal_keeps_what_strength_the_spares_can_give_and_a_shrunk_group_stays_sm
             assert!(survived(&quorum, &after) >= survived(&quorum, &other), "{quorum:?}");
         }
 
-        let (shrunk, mut quorum) = (voters_after_removal(&quorum, id, true), quorum);
+        let shrunk = voters_after_removal(&quorum, id, true);
+        let mut quorum = quorum;
         assert!(shrunk.is_subset(&remaining) && shrunk.contains(&MdmId(1)) && shrunk.len() + 2 >= before.len());
         quorum.members.retain(|member| member.id != id);
         set_voters(&mut quorum, shrunk);
@@ -205,7 +211,8 @@ fn sound_members_end_with_the_best_spread_of_votes_over_fault_sets() {
         let mut quorum = Quorum::sample(&vec![Up; generated.voters().count()], &vec![Up; generated.spares().count()]);
         quorum.members.iter_mut().zip(&generated.members).for_each(|(member, like)| member.fault_set = like.fault_set);
         settle(&mut quorum);
-        let (voters, all) = (voter_ids(&quorum), quorum.members.len() as u64);
+        let voters = voter_ids(&quorum);
+        let all = quorum.members.len() as u64;
         let subset = |bits: u32| BTreeSet::from_iter((1..=all).filter(|id| bits & (1 << (id - 1)) != 0).map(MdmId));
         let choices = (0..1 << all).map(subset).filter(|choice| choice.len() == voters.len());
         let best = choices.map(|choice| most_votes(&quorum, &choice)).min();
@@ -233,7 +240,8 @@ fn a_spare_in_maintenance_replaces_only_a_voter_that_is_down() {
     quorum.members[1].slow_sync = Some(Duration::from_secs(2));
     quorum.members[3].is_in_maintenance = true;
     assert_eq!(due(&quorum), None);
-    (quorum.members[2].state, quorum.members[2].down_for) = (Unreachable, DELAY);
+    quorum.members[2].state = Unreachable;
+    quorum.members[2].down_for = DELAY;
     assert_eq!(due(&quorum), swaps(3, Weakness::Down, 4));
 }
 

@@ -87,7 +87,8 @@ impl feature::Volumes {
     /// Adds an internal snapshot with the content of the read-only `source`, which can then be deleted at any time.
     pub(super) fn add_internal_alias(&mut self, context: Context, source: &Volume, suffix: &str) -> VolumeId {
         let owner = self.alias_owner(source);
-        let (name, snapshot_of) = (internal_volume::name(&owner.name, suffix), Some(owner.id));
+        let name = internal_volume::name(&owner.name, suffix);
+        let snapshot_of = Some(owner.id);
         let alias = source.derive_internal(source.head, context.wall_time_ms);
         self.add_volume(Volume { name, snapshot_of, frozen: true, ..alias })
     }
@@ -140,7 +141,8 @@ impl feature::Volumes {
             let is_unused = used == InternalUse::Unused || (used == InternalUse::Kept && is_orphan);
             let can_delete = self.move_of(volume).is_none_or(|it| it.background)
                 && self.recovery().check_not_dormant(volume.pool).is_ok();
-            let (tree, worker) = (volume.vtree, if let InternalUse::Assigned(sdc) = used { Some(sdc) } else { None });
+            let tree = volume.vtree;
+            let worker = if let InternalUse::Assigned(sdc) = used { Some(sdc) } else { None };
             self.map_only_to(*id, worker.filter(|sdc| self.sdcs.contains(*sdc)));
             if is_unused && can_delete {
                 self.remove::<Volume>(*id);

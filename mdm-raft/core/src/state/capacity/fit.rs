@@ -117,7 +117,8 @@ impl feature::Capacity {
         if used <= capacity || capacity == ByteCount(0) {
             return Ok(());
         }
-        let (used, capacity) = (format_size(used.get()), format_size(capacity.get()));
+        let used = format_size(used.get());
+        let capacity = format_size(capacity.get());
         Err(DoesNotFit(format!(
             "pool {}: it holds {used}, and {condition} its capacity would be {capacity}; {remedy}",
             pool.name
@@ -139,7 +140,8 @@ impl feature::Capacity {
             let bytes = self.bytes_needed_in(pool, self.volume(*moving.volumes.first()?)?, device_reports);
             Some(bytes.saturating_sub(copied.get(&moving.to_tree).copied().unwrap_or(0)))
         }));
-        let (needed, left) = (self.bytes_needed_in(pool, volume, device_reports), left.saturating_sub(arriving));
+        let needed = self.bytes_needed_in(pool, volume, device_reports);
+        let left = left.saturating_sub(arriving);
         if needed <= left {
             return Ok(());
         }
@@ -157,8 +159,8 @@ impl feature::Capacity {
     /// Returns what a volume and its snapshots take of a pool's LEFT, if they do not compress. A coded pool does not
     /// store the unwritten part of a chunk, but pads each to whole shards.
     fn bytes_needed_in(&self, pool: &Pool, volume: &Volume, device_reports: &DeviceReports) -> u64 {
-        let (allocated, usage) =
-            (self.bytes_to_move(volume, device_reports), self.volume_usage(volume, device_reports));
+        let allocated = self.bytes_to_move(volume, device_reports);
+        let usage = self.volume_usage(volume, device_reports);
         if pool.erasure.is_none() || !usage.complete {
             return allocated;
         }

@@ -229,7 +229,9 @@ fn with_changes_since_count(
     reporters: &[Reporter<'_>],
     device_reports: &DeviceReports,
 ) -> u64 {
-    let (mut then, mut now, mut replicas) = (0_u64, 0_u64, 0);
+    let mut then = 0_u64;
+    let mut now = 0_u64;
+    let mut replicas = 0;
     for reporter in reporters {
         let Some(count) = replica_count(pool, device_reports, reporter.id) else { continue };
         then = then.saturating_add(bytes_of(sum(count.replica_blocks.values().copied())));

@@ -47,7 +47,8 @@ impl Target {
 pub(super) fn writable(targets: &[Target], pg_count: u32) -> u64 {
     let limit = targets.iter().map(|target| target.even_limit(pg_count)).min().unwrap_or(0);
     let fits = |chunks| targets.iter().map(|target| target.overflow_probability(pg_count, chunks)).sum::<f64>() <= 0.5;
-    let (mut low, mut high) = (0.0, limit as f64 / CHUNK);
+    let mut low = 0.0;
+    let mut high = limit as f64 / CHUNK;
     if fits(high) {
         return limit;
     }

@@ -162,7 +162,8 @@ impl feature::Invariants {
             hold!(self.domains.contains(pool.domain), "pool {} is in no domain", pool.name);
             hold!((1..=pool.copies).contains(&pool.min_in_sync), "pool {} has an impossible minimum", pool.name);
             // A pool's placement group (PG) count can only double (safety rule S25).
-            let (first, now) = (pool.first_pg_count, pool.pg_count);
+            let first = pool.first_pg_count;
+            let now = pool.pg_count;
             let is_valid_count =
                 first.is_power_of_two() && now.is_power_of_two() && first <= now && now <= MAX_PGS_PER_POOL;
             hold!(is_valid_count, "pool {} was created with {first} PGs and has {now}", pool.name);
@@ -362,7 +363,8 @@ impl feature::Invariants {
     fn check_components(&self) -> Result<(), String> {
         let known = |component| self.is_registered(component);
         for health in self.health.values() {
-            let (component, failures) = (health.component, health.failures.times());
+            let component = health.component;
+            let failures = health.failures.times();
             hold!(known(component), "a health record remains for the deleted {} {}", component.kind, component.id);
             hold!(
                 failures.len() <= MAX_FAILURES_KEPT,

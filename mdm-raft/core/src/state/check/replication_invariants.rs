@@ -12,7 +12,8 @@ impl feature::Invariants {
         }
         let mut replicated = BTreeSet::new();
         for replication in self.replications.values() {
-            let (name, is_standby) = (&replication.name, replication.is_standby);
+            let name = &replication.name;
+            let is_standby = replication.is_standby;
             hold!(self.peers.clusters().contains(replication.peer_id), "replication {name} has no peer");
             hold!(replication.points.len() <= MAX_RECOVERY_POINTS, "replication {name} has too many recovery points");
             hold!(is_standby || replication.incoming.is_none(), "replication {name} is a primary and receives");

@@ -27,7 +27,8 @@ impl feature::Invariants {
             self.check_head(volume)?;
         }
         for volume in self.volumes.values().filter(|volume| !volume.frozen) {
-            let (name, head) = (&volume.name, volume.head);
+            let name = &volume.name;
+            let head = volume.head;
             hold!(
                 heads[&(volume.vtree, head)] == 1,
                 "volume {name} writes snapshot layer {head}, which another volume uses"
@@ -40,7 +41,8 @@ impl feature::Invariants {
     }
 
     fn check_head(&self, volume: &Volume) -> Result<(), String> {
-        let (name, head) = (&volume.name, volume.head);
+        let name = &volume.name;
+        let head = volume.head;
         let follows = volume.policy.is_none_or(|policy| self.policies.contains(policy));
         hold!(follows, "volume {name} is on a deleted schedule");
         let Some(tree) = self.trees.get(volume.vtree) else {
@@ -158,7 +160,8 @@ impl feature::Invariants {
             let was_recovering =
                 self.config.changes().any(|(_, row, _)| matches!(row, Some(ConfigRow::Cluster(it)) if it.recovering));
             for layer in known.iter().filter(|layer| !is_replaced(layer)) {
-                let (was, is) = (before.resolve(*layer), now.layers.resolve(*layer));
+                let was = before.resolve(*layer);
+                let is = now.layers.resolve(*layer);
                 hold!(is != LayerResolution::Newer, "volume tree {id} has forgotten layer {layer}");
                 // A volume tree that a server reports after the recovery may also bring back layers that were deleted
                 // in the meantime.
@@ -182,7 +185,8 @@ impl feature::Invariants {
                     .restored_from(volume.id)
                     .or_else(|| self.restored_in_place(volume))
                     .map_or(head, |snapshot| snapshot.head);
-                let (was, is) = (before.view(head), now.layers.view(volume.head));
+                let was = before.view(head);
+                let is = now.layers.view(volume.head);
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
                 hold!(

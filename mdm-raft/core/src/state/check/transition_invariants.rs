@@ -53,7 +53,8 @@ impl feature::Invariants {
                         || now.config.in_sync.len() >= before.config.in_sync.len().min(before.replica_count()),
                     "pg {id} has fewer replicas after a move"
                 );
-                let (old, new) = (&before.config, &now.config);
+                let old = &before.config;
+                let new = &now.config;
                 // Without a new epoch, a PG may change only by activation of its configuration or by a restart of its
                 // fallback replicas (safety rule S11). Former holders are no part of the configuration.
                 let former = before.former_holders().collect();
@@ -101,7 +102,8 @@ impl feature::Invariants {
                 let lost = before.alive && !now.alive;
                 hold!(!lost || now.down_since.is_some(), "device {id} went down without a timestamp");
                 // `down_since` restarts when the SDS leaves maintenance, or the device moves to another.
-                let (sds, missed) = (now.sds, Some(self.log_time()));
+                let sds = now.sds;
+                let missed = Some(self.log_time());
                 let left = |sds: &crate::state::model::Sds| {
                     sds.maintenance.is_some() && !self.topology().is_in_maintenance(sds.id)
                 };
@@ -165,7 +167,9 @@ impl feature::Invariants {
     fn check_pg_split(&self) -> Result<(), String> {
         for (id, before, now) in self.pools.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
-            let (name, was, is) = (&now.name, before.pg_count, now.pg_count);
+            let name = &now.name;
+            let was = before.pg_count;
+            let is = now.pg_count;
             hold!(before.first_pg_count == now.first_pg_count, "pool {name} changed its initial PG count");
             if was == is {
                 continue;

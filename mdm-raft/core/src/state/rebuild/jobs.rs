@@ -401,7 +401,9 @@ impl feature::Rebuild {
             job.pgs_left = pgs_left;
             job.pgs_done += done;
             if job.state != state {
-                (job.state, job.since, job.done_before) = (state, now.at, job.pgs_done);
+                job.state = state;
+                job.since = now.at;
+                job.done_before = job.pgs_done;
             }
             if state == JobState::Done {
                 job.finished = Some(now);

@@ -64,7 +64,8 @@ impl Pg {
     /// Returns a PG's replica devices after its replica move if `in_sync` is complete without the source, and `None`
     /// otherwise.
     pub(in crate::state) fn assignment_if_move_complete(&self, in_sync: &[Member]) -> Option<ReplicaAssignment> {
-        let (leaving, move_target) = (self.leaving?, self.move_target()?);
+        let leaving = self.leaving?;
+        let move_target = self.move_target()?;
         let has = |device| in_sync.iter().any(|member| member.device == device);
         // Whether the source of the replica move is in sync is irrelevant: it stays assigned while any other replica is
         // missing.

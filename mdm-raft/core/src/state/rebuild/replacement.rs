@@ -215,7 +215,8 @@ impl feature::Rebuild {
             return known;
         }
         let replica_targets = self.replica_targets(pool.id, now);
-        let (mut domain, mut no_space) = (0, 0);
+        let mut domain = 0;
+        let mut no_space = 0;
         for pg in self.pgs_of(pool.id) {
             for device in pg.missing_replicas() {
                 let due = self.devices.get(device).is_some_and(|row| row.alive || replica_targets.wait_ms(row) == 0);

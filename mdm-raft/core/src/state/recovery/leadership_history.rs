@@ -111,7 +111,8 @@ impl feature::Recovery {
 
     /// Returns the inclusive ranges of allocated volume ids that have no volume.
     fn missing_volumes(&self) -> Vec<(VolumeId, VolumeId)> {
-        let (mut missing, mut next) = (Vec::new(), VolumeId(1));
+        let mut missing = Vec::new();
+        let mut next = VolumeId(1);
         for id in self.volumes.keys().chain([self.counters().volume.next()]) {
             if next < id {
                 missing.push((next, VolumeId(id.get() - 1)));

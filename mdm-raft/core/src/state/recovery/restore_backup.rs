@@ -124,7 +124,8 @@ impl State {
         wall_seconds: u64,
         secret: [u8; 32],
     ) -> Result<RestoredState, RestoreError> {
-        let (committed, configs) = (self.revision(), self.known_configs());
+        let committed = self.revision();
+        let configs = self.known_configs();
         let pg_counts: BTreeMap<_, _> = self.pools.values().map(|pool| (pool.id, pool.pg_count)).collect();
         for (revision, log_time, command) in tail {
             self.apply(*revision, *log_time, command);
@@ -233,7 +234,9 @@ impl State {
         state.snapshots_mut().release_unreferenced_layers(position.revision);
         state.refresh_totals();
         // No placement group has a primary, so open rebuilds become waiting.
-        let (revision, at, wall_ms) = (position.revision, position.log_time, wall_seconds.saturating_mul(1_000));
+        let revision = position.revision;
+        let at = position.log_time;
+        let wall_ms = wall_seconds.saturating_mul(1_000);
         state.rebuild_mut().update_jobs(Moment { revision, at, wall_ms });
         state.invariants().check().map_err(RestoreError::Inconsistent)?;
         Ok(RestoredState {
@@ -323,7 +326,8 @@ impl State {
             self.sdcs.update(id, |sdc| {
                 sdc.registration.iter_mut().for_each(|registration| registration.process = ProcessId::default());
                 if let Some(host) = &mut sdc.nvme_host {
-                    (host.claim, host.claims) = (None, host.claims + Self::RESTORE_SKIP_CLAIMS);
+                    host.claim = None;
+                    host.claims += Self::RESTORE_SKIP_CLAIMS;
                 }
             });
         }

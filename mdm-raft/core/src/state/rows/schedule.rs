@@ -12,7 +12,8 @@ impl Row for Policy {
     keyed!(DataProtection as POLICY, PolicyId, |row| row.id);
 
     fn encode(&self) -> Vec<u8> {
-        let (name, keep) = (self.name.clone(), self.keep.clone());
+        let name = self.name.clone();
+        let keep = self.keep.clone();
         let calendar = self.calendar.clone().map(|Calendar { at_minute, weekdays, time_zone }| proto::Calendar {
             at_minute,
             weekdays: weekdays.into(),
@@ -37,7 +38,8 @@ impl Row for Policy {
         if row.every_minutes == 0 || row.keep.is_empty() {
             return Err(invalid_field("policy", "without an interval or a level"));
         }
-        let (id, last) = (parse_key_after(POLICY, key)?, Minute(row.last_minute));
+        let id = parse_key_after(POLICY, key)?;
+        let last = Minute(row.last_minute);
         let calendar = |proto::Calendar { at_minute, weekdays, time_zone }| match u8::try_from(weekdays) {
             Ok(weekdays @ 1..=0x7f) => Ok(Calendar { at_minute, weekdays, time_zone }),
             Ok(_) | Err(_) => Err(invalid_field("weekdays of a schedule", weekdays)),

@@ -216,7 +216,8 @@ mod tests {
             begun: LogTime(9),
             volumes: vec![one],
         };
-        let (tree_key, barrier_key) = (VolumeTree::encode_key(tree.id), Barrier::encode_key(barrier.id));
+        let tree_key = VolumeTree::encode_key(tree.id);
+        let barrier_key = Barrier::encode_key(barrier.id);
         assert_eq!((kinds(&tree_key), kinds(&barrier_key)), ([true, false, false], [false, true, false]));
         assert_eq!(VolumeTree::decode(&tree_key, &tree.encode()).expect("it is one"), tree);
         assert_eq!(Barrier::decode(&barrier_key, &barrier.encode()).expect("it is one"), barrier);

@@ -64,7 +64,8 @@ impl Row for Credential {
     fn encode(&self) -> Vec<u8> {
         let (login, key) = match &self.kind {
             CredentialKind::Login { refresh, begun, until } => {
-                let (begun_log_ms, until_log_ms) = (begun.get(), until.get());
+                let begun_log_ms = begun.get();
+                let until_log_ms = until.get();
                 (Some(proto::Login { refresh_hash: refresh.0.to_vec(), begun_log_ms, until_log_ms }), None)
             }
             CredentialKind::Key { name, role, project } => {

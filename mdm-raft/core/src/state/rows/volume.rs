@@ -194,11 +194,15 @@ mod tests {
     fn layer_fields_round_trip() {
         let plain = Volume::decode(&Volume::encode_key(VolumeId(1)), &RELEASED).expect("it was written so");
         let protected = Some(Protection { until: LogTime(5), until_wall_ms: 6 });
-        let (snapshot_of, barrier, created_by_barrier) = (Some(VolumeId(7)), Some(BarrierId(8)), Some(BarrierId(9)));
+        let snapshot_of = Some(VolumeId(7));
+        let barrier = Some(BarrierId(8));
+        let created_by_barrier = Some(BarrierId(9));
         // Head layer 0 must be distinguishable from an omitted head.
         for (layer, head) in [(0, 3), (3, 0), (3, 3)] {
-            let (layer, head) = (LayerId(layer), LayerId(head));
-            let (policy, tick) = (Some(PolicyId(4)), Some(Tick { policy: PolicyId(5), minute: Minute(6) }));
+            let layer = LayerId(layer);
+            let head = LayerId(head);
+            let policy = Some(PolicyId(4));
+            let tick = Some(Tick { policy: PolicyId(5), minute: Minute(6) });
             let volume = Volume {
                 layer,
                 head,

@@ -52,7 +52,8 @@ impl Row for BackupTarget {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let (id, row): (_, proto::BackupTarget) = (parse_key_after(TARGET, key)?, decode_value(value)?);
+        let id = parse_key_after(TARGET, key)?;
+        let row: proto::BackupTarget = decode_value(value)?;
         Ok(Self {
             id,
             name: row.name,
@@ -133,7 +134,8 @@ impl Row for VolumeBackups {
     fn encode(&self) -> Vec<u8> {
         let (backup, name, schedule, snapshot) = base_fields(self.newest.as_ref().map(|newest| &newest.base));
         let taken_wall_ms = self.newest.as_ref().map_or(0, |newest| newest.taken_wall_ms);
-        let (failure, verified_wall_ms) = (self.failure.clone(), self.verified_wall_ms);
+        let failure = self.failure.clone();
+        let verified_wall_ms = self.verified_wall_ms;
         encode_value(&proto::VolumeBackups {
             backup,
             name,
@@ -192,7 +194,8 @@ impl Row for BackupJob {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let (id, row): (_, proto::BackupJob) = (parse_key_after(JOB, key)?, decode_value(value)?);
+        let id = parse_key_after(JOB, key)?;
+        let row: proto::BackupJob = decode_value(value)?;
         let volume = |row: proto::BackupJobVolume| BackupJobVolume {
             name: row.name,
             origin: VolumeId(row.origin),
@@ -247,7 +250,8 @@ impl Row for FinishedBackupJob {
     }
 
     fn decode(key: &[u8], value: &[u8]) -> Result<Self, RowError> {
-        let (id, row): (_, proto::FinishedBackupJob) = (parse_key_after(FINISHED_JOB, key)?, decode_value(value)?);
+        let id = parse_key_after(FINISHED_JOB, key)?;
+        let row: proto::FinishedBackupJob = decode_value(value)?;
         Ok(Self {
             id,
             kind: kind_of(row.kind)?,

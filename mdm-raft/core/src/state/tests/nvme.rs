@@ -39,8 +39,11 @@ fn issue(process: u8) -> Body {
 
 /// Uses the clients of the other random commands, so that those map to hosts, rename them and remove gateways.
 pub(super) fn random_command(rng: &mut ChaCha8Rng) -> Body {
-    let (name, keys) = (format!("c{}", rng.random_range(1..=3)), rng.random_bool(0.5).then(proto::HostKeys::default));
-    let (gateway_id, host_id, process) = (rng.random_range(1..=3), rng.random_range(1..=3), rng.random_range(1..=2));
+    let name = format!("c{}", rng.random_range(1..=3));
+    let keys = rng.random_bool(0.5).then(proto::HostKeys::default);
+    let gateway_id = rng.random_range(1..=3);
+    let host_id = rng.random_range(1..=3);
+    let process = rng.random_range(1..=2);
     let networks = (1..gateway_id).map(|last| format!("192.0.2.{last}")).collect();
     nvme(match rng.random_range(0..10) {
         0 | 1 => Action::CreateHost(proto::CreateHost {

@@ -71,7 +71,8 @@ fn a_host_keeps_the_networks_that_the_policy_had() {
 
 #[test]
 fn the_policy_numbers_a_taken_name_but_never_takes_over_an_nqn() {
-    let (mut world, longest) = (cluster(), "x".repeat(63));
+    let mut world = cluster();
+    let longest = "x".repeat(63);
     for body in [policy(&["::1"]), by_policy("a", "nqn.1"), by_policy("a", "nqn.2"), create_sdc(&longest)] {
         world.ok(body);
     }
@@ -133,7 +134,9 @@ fn a_host_that_is_created_again_does_not_reuse_nsids() {
 #[test]
 fn a_catalog_never_lifts_a_limit_that_it_does_not_know_to_be_lifted() {
     // The restored networks, those of the catalog (none from release 0.4.0), whether it is in time, and the result.
-    let (one, other, any) = (&["::1/128"][..], &["::2/128"][..], &[][..]);
+    let one = &["::1/128"][..];
+    let other = &["::2/128"][..];
+    let any = &[][..];
     for (restored, listed, recovering, expected) in [
         (any, Some(one), true, one),
         (any, Some(one), false, one),

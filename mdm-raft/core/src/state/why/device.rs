@@ -31,7 +31,10 @@ impl feature::Causes {
         if let Some(faults) = &device.faults {
             causes.push(cause(format!("disk faults in incarnation {}: {}", faults.incarnation, faults.describe())));
         }
-        let (mut in_sync, mut joining, mut coded, mut complete) = (0, 0, 0, 0);
+        let mut in_sync = 0;
+        let mut joining = 0;
+        let mut coded = 0;
+        let mut complete = 0;
         let replica_targets = device.pool.map(|pool| self.rebuild().replica_targets(pool, now));
         let mut outlooks: BTreeMap<RebuildOutlook, u32> = BTreeMap::new();
         for pg in self.pgs.values().filter(|pg| pg.replicas.contains(&device.id)) {

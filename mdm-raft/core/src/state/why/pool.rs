@@ -54,7 +54,9 @@ impl feature::Causes {
 
     /// Counts the pool's placement groups that lack nothing.
     pub(super) fn pool_cause(&self, pool: &Pool) -> Cause {
-        let (name, all, copies) = (&pool.name, pool.pg_count, pool.copies);
+        let name = &pool.name;
+        let all = pool.pg_count;
+        let copies = pool.copies;
         let whole = self.pgs_of(pool.id).filter(|pg| self.pg_state(pg) == PgState::Active).count();
         let has = if whole == all as usize { format!("all {all}") } else { format!("{whole} of {all}") };
         let has = format!("{has} placement groups of pool {name} have");
@@ -95,7 +97,9 @@ impl feature::Causes {
 
     /// Explains why a pool has no PGs yet.
     pub(crate) fn describe_unplaced(&self, pool: &Pool) -> String {
-        let (name, width, redundancy) = (&pool.name, describe_fault_domains(pool.width()), pool.describe_redundancy());
+        let name = &pool.name;
+        let width = describe_fault_domains(pool.width());
+        let redundancy = pool.describe_redundancy();
         let domains = self.erasure().fault_domains_in_service(pool);
         format!("pool {name} needs devices in service on {width} for {redundancy}, and has them on {domains}")
     }

@@ -11,7 +11,8 @@ use crate::state::{
 
 impl feature::Causes {
     pub(super) fn why_volume(&self, volume: &Volume, now: LogTime) -> Explanation {
-        let (object, mut causes) = (format!("volume {}", volume.name), Vec::new());
+        let object = format!("volume {}", volume.name);
+        let mut causes = Vec::new();
         match self.pool(volume.pool) {
             Some(pool) => {
                 causes.push(self.pool_cause(pool));

@@ -49,7 +49,8 @@ impl EarlyElection {
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut streams = self.check.streams.watch();
         let watch = async {
-            let (mut connected_at, mut since) = (Instant::now(), Instant::now());
+            let mut connected_at = Instant::now();
+            let mut since = Instant::now();
             while let Ok(closed) = streams.wait_for(|state| state.disconnected_leader().is_some()).await {
                 if connected_at.elapsed() > MIN_CONNECTED {
                     since = Instant::now();
@@ -95,7 +96,8 @@ impl EarlyElection {
 
     /// Probes the leader once. Returns `None` if a later term has begun.
     async fn is_down(&mut self, leader: Vote, timeout: Duration) -> Option<bool> {
-        let (id, term) = (leader.leader_id().voted_for, leader.leader_id().term());
+        let id = leader.leader_id().voted_for;
+        let term = leader.leader_id().term();
         if self.check.report(leader).await.ok()?.term > term {
             return None;
         }
@@ -109,8 +111,11 @@ impl EarlyElection {
 
     /// Asks the voters once whether the leader is down.
     async fn poll(&mut self, leader: Vote, since: Instant) -> Option<Decision> {
-        let (me, term, membership) = (self.check.me, leader.leader_id().term(), self.membership());
-        let (has_waited, timeout) = (since.elapsed() >= self.peer_wait, self.timeout(since));
+        let me = self.check.me;
+        let term = leader.leader_id().term();
+        let membership = self.membership();
+        let has_waited = since.elapsed() >= self.peer_wait;
+        let timeout = self.timeout(since);
         let others: BTreeSet<_> =
             membership.voter_ids().filter(|id| ![me, leader.leader_id().voted_for].contains(id)).collect();
         let mut calls = Vec::new();

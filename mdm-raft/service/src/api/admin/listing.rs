@@ -75,7 +75,8 @@ impl Api {
     }
 
     pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
-        let (name, soft_state) = (request.name, self.soft_state());
+        let name = request.name;
+        let soft_state = self.soft_state();
         // A project has no servers. It gets no refusal, because front ends add up their devices.
         if Caller::sight().is_project() && name.is_empty() {
             return Ok(pb::ListSdsReply::default());
@@ -96,7 +97,8 @@ impl Api {
     }
 
     pub(super) async fn sdc_rows(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
-        let (name, soft_state) = (request.name, self.soft_state());
+        let name = request.name;
+        let soft_state = self.soft_state();
         let (_, rows) = self
             .read_copy(request.stale, |state| {
                 let scope = Caller::sight();
@@ -146,7 +148,8 @@ impl Api {
 }
 
 fn pool_row(state: &State, pool: &Pool, device_reports: &DeviceReports, disks: &DiskReports) -> pb::PoolRow {
-    let (usage, space) = (state.usage_of(pool), state.capacity().pool_space(pool, device_reports));
+    let usage = state.usage_of(pool);
+    let space = state.capacity().pool_space(pool, device_reports);
     let fullness = match space.fullness.map(|warning| warning.stage) {
         None => pb::PoolFullness::Ok,
         Some(Fullness::Filling) => pb::PoolFullness::Filling,

@@ -23,7 +23,8 @@ use crate::api::{Api, auth::access_control::Caller, error, projects::sight, snap
 impl properties_server::Properties for Api {
     async fn list(&self, request: Request<pb::ListPropertiesRequest>) -> Reply<pb::ListPropertiesReply> {
         let request = request.into_inner();
-        let (kind, name) = (request.kind(), request.name.as_str());
+        let kind = request.kind();
+        let name = request.name.as_str();
         let scope = Caller::sight();
         let rows = |state: &State| -> Result<_, Status> {
             if name.is_empty() {
@@ -111,9 +112,11 @@ impl properties_server::Properties for Api {
 }
 
 fn select_volumes(state: &State, request: &pb::SelectVolumesRequest) -> Result<pb::SelectVolumesReply, Status> {
-    let (kind, name) = (request.kind(), request.name.as_str());
+    let kind = request.kind();
+    let name = request.name.as_str();
     let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
-    let (resolved, not_found) = (state.resolve(kind, name), || error::not_found(kind.label(), name));
+    let resolved = state.resolve(kind, name);
+    let not_found = || error::not_found(kind.label(), name);
     let scope = Caller::sight();
     let (count, volumes): (_, Vec<_>) = if scope.is_project() {
         let id = scope.entity(state, kind, name).and_then(|it| u32::try_from(it.id).ok()).ok_or_else(not_found)?;

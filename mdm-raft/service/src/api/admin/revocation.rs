@@ -227,7 +227,8 @@ mod tests {
 
     #[test]
     fn a_revision_expires_after_the_tokens_of_its_time() {
-        let (mut expiry, start) = (Expiry::default(), Instant::now());
+        let mut expiry = Expiry::default();
+        let start = Instant::now();
         let mut at = |ms, applied| expiry.advance(Revision(applied), start + Duration::from_millis(ms)).get();
         assert_eq!([at(0, 5), at(REVOKED_WITHIN_MS - 1, 8), at(REVOKED_WITHIN_MS, 9)], [0, 0, 5]);
         assert_eq!(at(2 * REVOKED_WITHIN_MS - 1, 12), 8);

@@ -49,7 +49,8 @@ impl Api {
         match self.propose_mapping(request, body).await? {
             (revision, Answer::Unmapped(unmapped)) => self.reply_after_revocation(revision, &unmapped, name).await,
             (_, Answer::Done(done)) => {
-                let (volume, log_time_ms) = (Some(self.current_volume(done.id, name)), self.log_time().get());
+                let volume = Some(self.current_volume(done.id, name));
+                let log_time_ms = self.log_time().get();
                 Ok(pb::MappingReply { volume, log_time_ms, ..pb::MappingReply::default() })
             }
             _ => Err(error::unexpected_result()),

@@ -35,7 +35,8 @@ impl Alerts for Api {
             recorded = self.propose(None, Body::ChangeAlerts(changes)).await.is_ok();
             shared = self.read_local(|state| state.alerts().shared().cloned());
         }
-        let (shared, now) = (shared.unwrap_or_default(), Instant::now());
+        let shared = shared.unwrap_or_default();
+        let now = Instant::now();
         let mut senders = self.alert_senders().lock().unwrap_or_else(PoisonError::into_inner);
         let known = claims.into_iter().filter(|claim| shared.channels.iter().any(|it| it.name == claim.channel));
         let sends = known.filter(|claim| senders.claim(&console, claim, now)).map(|claim| claim.channel).collect();

@@ -73,9 +73,11 @@ mod tests {
     /// Each call is its second, its console, and `s` if that is sending or `i` if it is impaired. Returns the consoles
     /// that were told to send, and `-` for the other calls.
     fn replies(calls: &[(u64, &str, &str)]) -> String {
-        let (mut senders, start) = (Senders::default(), Instant::now());
+        let mut senders = Senders::default();
+        let start = Instant::now();
         let reply = |&(second, console, flags): &(u64, &str, &str)| {
-            let (is_sending, is_impaired) = (flags.contains('s'), flags.contains('i'));
+            let is_sending = flags.contains('s');
+            let is_impaired = flags.contains('i');
             let claim = AlertClaim { channel: "webhook".into(), is_sending, is_impaired };
             let sends = senders.claim(console, &claim, start + Duration::from_secs(second));
             if sends { console.to_owned() } else { "-".to_owned() }

@@ -334,7 +334,9 @@ impl Api {
     fn authenticate_bearer(&self, header: &str) -> Result<AuthenticatedCaller, Status> {
         let unauthenticated = |what: &str| grpc_error_status::status(Reason::NotLoggedIn, what);
         let bearer = Bearer::from_header(header).map_err(|error| unauthenticated(&error.to_string()))?;
-        let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
+        let id = CredentialId(bearer.id());
+        let hash = TokenHash(bearer.hash());
+        let now = self.log_time();
         match self.read_local(|state| state.auth().authenticate(id, hash, now)) {
             Ok(authenticated) if !self.has_expired_by_wall_clock(&bearer) => Ok(authenticated),
             // Only the leader may reject a bearer token as expired, because the leader's wall clock dated it.

@@ -89,7 +89,8 @@ impl Grace {
 
     /// Returns why a token that was issued by `issued_by` may still have the grace.
     pub(in crate::api) fn delay(&self, state: &State, issued_by: LogTime) -> Option<Delay> {
-        let (mut leading, now) = (self.lock(), MonotonicTime::now());
+        let mut leading = self.lock();
+        let now = MonotonicTime::now();
         if !leading.is_current {
             return Some(Delay { left: TICK, why: String::new() });
         }
@@ -121,7 +122,8 @@ impl Grace {
     }
 
     pub(in crate::api) fn findings(&self, state: &State) -> Option<Finding> {
-        let (leading, now) = (self.lock(), MonotonicTime::now());
+        let leading = self.lock();
+        let now = MonotonicTime::now();
         if state.auth().grace_terms().is_empty() {
             let mut servers = state.all_sds().filter(|sds| sds.registration.is_some()).peekable();
             let is_supported = servers.peek().is_some() && servers.all(|sds| leading.fence.attests(sds.id));
@@ -136,7 +138,8 @@ impl Grace {
     }
 
     fn tick(&self, state: &State, log_time: LogTime) -> Option<proto::UpdateGrace> {
-        let (mut leading, terms) = (self.lock(), terms(state));
+        let mut leading = self.lock();
+        let terms = terms(state);
         leading.is_current = true;
         leading.fence.tick(&terms, log_time, MonotonicTime::now());
         let retired_revisions = Vec::from_iter(leading.fence.retired(&terms).iter().map(|revision| revision.get()));

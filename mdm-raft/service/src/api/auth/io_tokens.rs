@@ -68,7 +68,8 @@ impl Tokens for Api {
         metrics::tokens("operation", planned.len() - unplanned, unplanned);
         let refused = issued.refused.into_iter().map(|r| TokenRefusal { volume_id: r.volume_id, why: r.why });
         let refused = refused.chain(encrypted).collect();
-        let (log_time_ms, grace_s) = (self.log_time().get(), self.read_local(|state| state.auth().grace_s()));
+        let log_time_ms = self.log_time().get();
+        let grace_s = self.read_local(|state| state.auth().grace_s());
         Ok(Response::new(IssueTokensReply { tokens, refused, log_time_ms, planned, grace_s }))
     }
 
@@ -171,8 +172,9 @@ impl Api {
 
     /// Returns the rotation state of each generation of the IO token signing secret, oldest first.
     pub(in crate::api) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
-        let (signing, next, retiring) =
-            (state.cluster().map(|cluster| cluster.newest_key), state.next_key(), state.retiring_key());
+        let signing = state.cluster().map(|cluster| cluster.newest_key);
+        let next = state.next_key();
+        let retiring = state.retiring_key();
         let key_state_of = |(key, _): (KeyId, &pflex_mdm_core::state::model::Secret)| {
             let (key_state, waiting_for, until) = match () {
                 () if Some(key) == next => ("next", self.liveness().servers_without_key(state, key), 0),

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn delay_grows_with_repeated_failures_but_not_for_a_typo() {
-        let (mut throttle, mut now) = (LoginThrottle::default(), Instant::now());
+        let mut throttle = LoginThrottle::default();
+        let mut now = Instant::now();
         let mut waits = Vec::new();
         for _ in 0..12 {
             waits.push(throttle.remaining_delay("alice", HERE, now).as_secs());
@@ -119,7 +120,8 @@ mod tests {
 
     #[test]
     fn logging_in_as_oneself_does_not_end_the_delay_for_guessing_other_passwords() {
-        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        let mut throttle = LoginThrottle::default();
+        let now = Instant::now();
         for _ in 0..10 {
             throttle.record_failure("admin", HERE, now);
         }
@@ -129,7 +131,8 @@ mod tests {
 
     #[test]
     fn tracked_names_are_bounded() {
-        let (mut throttle, now) = (LoginThrottle::default(), Instant::now());
+        let mut throttle = LoginThrottle::default();
+        let now = Instant::now();
         for n in 0..MAX_TRACKED as u64 + 100 {
             throttle.record_failure(&format!("user{n}"), HERE, now + Duration::from_millis(n));
         }

@@ -61,7 +61,8 @@ impl Secured {
         };
         group.bootstrap([(identity.node, node)].into()).await.unwrap();
         group.leader().wait_for(|view| view.is_leader).await.unwrap();
-        let (signer, shutdown) = (Signer::self_signed(CLUSTER, 1).unwrap(), Shutdown::new());
+        let signer = Signer::self_signed(CLUSTER, 1).unwrap();
+        let shutdown = Shutdown::new();
         let feed = MapFeed::start(group.clone(), shutdown.clone());
         let about = (CLUSTER, Addresses::default());
         let reporter = pflex_common::telemetry::logs::Reporter::new(
@@ -77,7 +78,8 @@ impl Secured {
             generation: 1,
             between: String::new(),
         };
-        let (user, password_hash) = ("admin".to_owned(), "$argon2id$not-a-real-one".to_owned());
+        let user = "admin".to_owned();
+        let password_hash = "$argon2id$not-a-real-one".to_owned();
         let founding = Some(proto::Founding { authority: Some(authority), user, password_hash });
         let cluster_id = CLUSTER.as_bytes().to_vec();
         let bootstrap = proto::BootstrapCluster { cluster_id, secret: vec![7; 32], key_id: 1, founding };
@@ -98,7 +100,8 @@ impl Secured {
 
     /// A request to join as `sdc1` with a one-hour join token that was created `ago_ms` ago.
     async fn join_request(&self, ago_ms: u64, secret: [u8; 32], public_key: &[u8]) -> JoinRequest {
-        let (role, hash) = (proto::Part::Sdc.into(), bearer::hash(&secret).to_vec());
+        let role = proto::Part::Sdc.into();
+        let hash = bearer::hash(&secret).to_vec();
         let create =
             proto::CreateJoinToken { part: role, hash, name: "sdc1".into(), valid_ms: HOUR_MS, ..Default::default() };
         let token = Bearer::new(self.apply_backdated(ago_ms, Body::CreateJoinToken(create)).await, secret).to_string();
@@ -150,7 +153,8 @@ fn public_key() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_certificate_cannot_create_an_owner_login() {
     let cluster = Secured::start().await;
-    let (name, domain) = ("sds1".to_owned(), "default".to_owned());
+    let name = "sds1".to_owned();
+    let domain = "default".to_owned();
     cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     let code = async |role| {
         let caller = cluster.admits(role, 1, "/pflex.v1.Users/CreateLoginCode")?;
@@ -165,7 +169,8 @@ async fn a_server_certificate_cannot_create_an_owner_login() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_server_or_client_can_read_the_notification_channels() {
     let cluster = Secured::start().await;
-    let (name, domain) = ("sds1".to_owned(), "default".to_owned());
+    let name = "sds1".to_owned();
+    let domain = "default".to_owned();
     cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     cluster.apply(Body::CreateSdc(proto::CreateSdc { name: "sdc1".into(), ..Default::default() })).await;
     for role in [ProcessRole::Sds, ProcessRole::Sdc] {
@@ -178,7 +183,9 @@ async fn no_server_or_client_can_read_the_notification_channels() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificate_of_a_projects_client_is_confined_except_for_its_own_work() {
     let cluster = Secured::start().await;
-    let (name, project, kind) = ("sdc1".to_owned(), "shop".to_owned(), pflex_proto::pb::EntityKind::Sdc.into());
+    let name = "sdc1".to_owned();
+    let project = "shop".to_owned();
+    let kind = pflex_proto::pb::EntityKind::Sdc.into();
     cluster.apply(Body::CreateSdc(proto::CreateSdc { name: name.clone(), ..Default::default() })).await;
     cluster.apply(Body::SetProject(proto::SetProject { name: project.clone(), is_new: true, change: None })).await;
     cluster.apply(Body::AssignProject(proto::AssignProject { project, kind, name })).await;
@@ -268,7 +275,8 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
 async fn certificates_without_a_token_need_open_access_and_a_running_migration() {
     let cluster = Secured::start().await;
     let poll_migration = async |name: &str, public_key: Vec<u8>| {
-        let (kind, name) = (ComponentKind::Mdm.into(), name.to_owned());
+        let kind = ComponentKind::Mdm.into();
+        let name = name.to_owned();
         let request = FollowRequest { kind, name, public_key, ..FollowRequest::default() };
         let reply = cluster.api.follow(Request::new(request)).await?.into_inner();
         Ok::<_, Status>((reply.encryption(), reply.certificates))
@@ -309,7 +317,8 @@ async fn certificates_without_a_token_need_open_access_and_a_running_migration()
 async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
     let cluster = Secured::start().await;
     for name in ["sds1", "sds2"] {
-        let (name, domain) = (name.to_owned(), "default".to_owned());
+        let name = name.to_owned();
+        let domain = "default".to_owned();
         cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     }
     let mut liveness = LivenessClient::new(LivenessServer::new(cluster.api.clone()));
@@ -343,7 +352,9 @@ async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses(
     const GUESSES: usize = 12;
     let cluster = Secured::start().await;
     let attempts = (0..GUESSES).map(|n| {
-        let (user, password, address) = ("admin".into(), format!("guess number {n}"), format!("192.0.2.{n}"));
+        let user = "admin".into();
+        let password = format!("guess number {n}");
+        let address = format!("192.0.2.{n}");
         let mut request = Request::new(LoginRequest { user, password, address, code: String::new() });
         request.extensions_mut().insert(cluster.peer(ProcessRole::Sdc, 1));
         cluster.api.login(request)
@@ -359,7 +370,8 @@ async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_current_member() {
-    let (cluster, key) = (Secured::start().await, public_key());
+    let cluster = Secured::start().await;
+    let key = public_key();
     let expired = |signer: &Signer, role, id| {
         let member = ProcessIdentity { cluster: CLUSTER, role, id };
         signer.sign(&PublicKey::from_bytes(&key).unwrap(), member, &[], OffsetDateTime::UNIX_EPOCH).unwrap()
@@ -416,7 +428,8 @@ async fn keys_expire_while_the_cluster_is_off() {
         ("longer", bearer::with_lifetime([3; 32], 3 * HOUR_MS), 3 * HOUR_MS, true),
         ("unlimited", [4; 32], 0, true),
     ] {
-        let (role, hash) = (proto::Role::Admin.into(), bearer::hash(&secret).to_vec());
+        let role = proto::Role::Admin.into();
+        let hash = bearer::hash(&secret).to_vec();
         let create = proto::CreateKey { name: name.into(), role, user_id: 0, hash, valid_ms, ..Default::default() };
         let key = Bearer::new(cluster.apply_backdated(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
         assert_eq!(cluster.admits_token(&key).is_ok(), is_valid, "{name}");
@@ -429,9 +442,11 @@ async fn keys_expire_while_the_cluster_is_off() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     let cluster = Secured::start().await;
-    let (access, refresh) = (bearer::with_lifetime([1; 32], pflex_mdm_core::state::limits::ACCESS_TOKEN_MS), [2; 32]);
+    let access = bearer::with_lifetime([1; 32], pflex_mdm_core::state::limits::ACCESS_TOKEN_MS);
+    let refresh = [2; 32];
     for (off_hours, continues) in [(11, true), (13, false)] {
-        let (access_hash, refresh_hash) = (bearer::hash(&access).to_vec(), bearer::hash(&refresh).to_vec());
+        let access_hash = bearer::hash(&access).to_vec();
+        let refresh_hash = bearer::hash(&refresh).to_vec();
         let open = proto::OpenLogin { access_hash, refresh_hash, from: "test".into(), ..Default::default() };
         let id = cluster.apply_backdated(off_hours * HOUR_MS, Body::OpenLogin(open)).await;
         cluster.admits_token(&Bearer::new(id, access)).unwrap_err();

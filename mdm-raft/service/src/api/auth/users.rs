@@ -66,7 +66,8 @@ impl Users for Api {
             let code_id = issuer.credential.0;
             ((issuer.name, issuer.role, issuer.user, issuer.project), code_id)
         };
-        let (access, refresh) = (bearer::with_lifetime(rand::random(), ACCESS_TOKEN_MS), rand::random::<[u8; 32]>());
+        let access = bearer::with_lifetime(rand::random(), ACCESS_TOKEN_MS);
+        let refresh = rand::random::<[u8; 32]>();
         let (name, role, user, project) = authenticated;
         let body = Body::OpenLogin(proto::OpenLogin {
             user_id: user_id_or_zero(user),
@@ -95,8 +96,8 @@ impl Users for Api {
         })?;
         // A bearer token's lifetime counts from the creation of its credential, which here is the login.
         let age_ms = wall_ms().saturating_sub(authenticated.created_at_ms);
-        let (id, access) =
-            (authenticated.credential.0, bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS));
+        let id = authenticated.credential.0;
+        let access = bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS);
         let body = proto::RefreshLogin { id, access_hash: bearer::hash(&access).to_vec() };
         self.propose(None, Body::RefreshLogin(body)).await?;
         Ok(Response::new(pb::LoginReply {
@@ -144,7 +145,8 @@ impl Users for Api {
     async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Reply<pb::WhoAmIReply> {
         // A lagging MDM would report a user who has just logged in as unauthenticated.
         self.require_caught_up_leader()?;
-        let (caller, now) = (Caller::current(), self.log_time());
+        let caller = Caller::current();
+        let now = self.log_time();
         let open = !self.read_local(|state| state.auth().requires_authentication());
         let role = caller.role().map_or(pb::UserRole::Unspecified, Role::to_message).into();
         let (name, access_ms) = match caller.identity {
@@ -175,7 +177,8 @@ impl Users for Api {
             caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
         self.check_credential_share(&caller)?;
         let secret = rand::random::<[u8; 32]>();
-        let (user_id, hash) = (user_id_or_zero(user), bearer::hash(&secret).to_vec());
+        let user_id = user_id_or_zero(user);
+        let hash = bearer::hash(&secret).to_vec();
         let body = Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash });
         let id = created_id(self.propose(None, body).await?)?;
         let code = Bearer::new(id, secret).to_string();
@@ -393,7 +396,9 @@ impl Api {
             self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotLoggedIn, what))
         };
         let bearer: Bearer = token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
-        let (id, hash, now) = (CredentialId(bearer.id()), TokenHash(bearer.hash()), self.log_time());
+        let id = CredentialId(bearer.id());
+        let hash = TokenHash(bearer.hash());
+        let now = self.log_time();
         let authenticated = match self.read_local(|state| authenticate(state, id, hash, now)) {
             Ok(_) if self.has_expired_by_wall_clock(&bearer) => Err(BearerRejection::Expired),
             authenticated => authenticated,

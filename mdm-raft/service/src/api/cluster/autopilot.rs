@@ -24,7 +24,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Runs until this MDM shuts down.
 pub(in crate::api) async fn run(api: Api) {
     let tend = || async {
-        let (mut planner, started) = (VoterPlanner::default(), Instant::now());
+        let mut planner = VoterPlanner::default();
+        let started = Instant::now();
         loop {
             if let Err(error) = api.tend_group(&mut planner, started).await {
                 tracing::info!("cannot maintain the MDM membership now: {}", error.message());
@@ -45,12 +46,14 @@ impl Api {
         }
         // Decide again under the lock: an operator's change may have been running.
         let _guard = self.members().begin_change().await?;
-        let (group, quorum) = (self.group().status(), self.group().quorum());
+        let group = self.group().status();
+        let quorum = self.group().quorum();
         if let Some(id) = self.former_member() {
             self.members().record_removal(&group, id, format!("MDM {id} was removed")).await?;
         }
         let Some(promotion) = planner.plan(&quorum, delay, started.elapsed()) else { return Ok(()) };
-        let (old, voters) = (promotion.replaces.map(|(old, _)| old), promotion.voters(&quorum));
+        let old = promotion.replaces.map(|(old, _)| old);
+        let voters = promotion.voters(&quorum);
         self.members().require_new_voter(promotion.spare, &voters).await?;
         self.members().require_strength(promotion.spare, &voters).await?;
         if old == Some(quorum.viewer) {

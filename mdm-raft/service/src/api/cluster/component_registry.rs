@@ -178,7 +178,8 @@ impl Api {
     /// Returns the id and cluster of an SDS or SDC without changing the state. The SDS has not opened its devices yet;
     /// registering without them would drop it from every PG although its replicas may be intact (safety rule S2).
     async fn introduce(&self, request: &RegisterRequest) -> Result<RegisterReply, Status> {
-        let (kind, name) = (request.kind(), request.name.as_str());
+        let kind = request.kind();
+        let name = request.name.as_str();
         let journals = self.liveness().journals();
         let find = |state: &State| {
             let cluster = state.cluster()?;

@@ -73,8 +73,8 @@ impl LogFilters for Api {
             ProcessRole::Mgmt => None,
         });
         let object = object.ok_or_else(|| error::not_found("process", &quoted(&request.name)))?;
-        let (what, who) =
-            (format!("{LOG_FILTER_SET}{}", shortened(&request.filter)), Some(shortened(&request.requested_by)));
+        let what = format!("{LOG_FILTER_SET}{}", shortened(&request.filter));
+        let who = Some(shortened(&request.requested_by));
         let kind = proto::record_event::Kind::LogFilter.into();
         self.propose(None, Body::RecordEvent(proto::RecordEvent { kind, object, what, who })).await?;
         Ok(Response::new(ReportLogFilterReply {}))

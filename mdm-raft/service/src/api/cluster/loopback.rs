@@ -49,7 +49,8 @@ impl RegistrationOrigin<'_> {
     /// Returns the caller's IP address if it is on another host: neither loopback nor equal to the local address.
     fn remote_ip(self) -> Option<IpAddr> {
         let (theirs, ours) = self.endpoints?;
-        let (theirs, ours) = (theirs.ip().to_canonical(), ours.ip().to_canonical());
+        let theirs = theirs.ip().to_canonical();
+        let ours = ours.ip().to_canonical();
         (theirs != ours && !theirs.is_loopback()).then_some(theirs)
     }
 
@@ -70,7 +71,8 @@ mod tests {
             let mdms: Vec<String> = mdms.iter().map(|api| (*api).to_owned()).collect();
             RegistrationOrigin { endpoints, mdms: &mdms }.rejection_reason("s1", data)
         };
-        let (loopback, here) = (Some(("127.0.0.1:5", "127.0.0.1:8001")), Some(("10.0.0.1:5", "10.0.0.1:8001")));
+        let loopback = Some(("127.0.0.1:5", "127.0.0.1:8001"));
+        let here = Some(("10.0.0.1:5", "10.0.0.1:8001"));
         let other = Some(("10.0.0.2:5", "10.0.0.1:8001"));
         let all_here = ["127.0.0.1:8001", "127.0.0.1:8011", "localhost:8021"];
         assert_eq!(refused(loopback, &all_here, "127.0.0.1:9700"), None, "a cluster on one host");

@@ -74,7 +74,8 @@ impl Members {
     /// that member's reinstalled host, and takes its place.
     pub(in crate::api) async fn add_member(&self, request: AddNodeRequest) -> Result<ChangeMembersReply, Status> {
         let _guard = self.begin_change().await?;
-        let (id, group) = (new_id(request.id)?, self.group().status());
+        let id = new_id(request.id)?;
+        let group = self.group().status();
         if request.moves {
             return self.move_member(&group, &request).await;
         }
@@ -161,7 +162,8 @@ impl Members {
         }
         if let Some(&demoted) = remaining.difference(&target).next() {
             // Raft keeps either all former voters as learners or none, so the removed one is a spare for a moment.
-            let (spares, shrinks) = (vec![id.get(), demoted.get()], format!("the voters shrink to {}", target.len()));
+            let spares = vec![id.get(), demoted.get()];
+            let shrinks = format!("the voters shrink to {}", target.len());
             self.record_members(&group, None, proto::RecordMdms { spares, what: shrinks, ..Default::default() })
                 .await?;
             self.group().set_voters(target, true).await.map_err(membership_error)?;
@@ -233,7 +235,8 @@ impl Members {
         old: MdmId,
         mut new: AddNodeRequest,
     ) -> Result<ChangeMembersReply, Status> {
-        let (id, spares) = (MdmId(new.id), self.spares(group));
+        let id = MdmId(new.id);
+        let spares = self.spares(group);
         // A repeated call finds only the new member.
         let was_member = self.read_local(|state| state.mdm_stores().contains_key(&old));
         if !(group.members.contains_key(&old) || is_voter(group, id) || (was_member && spares.contains(&id))) {
@@ -321,7 +324,8 @@ impl Members {
         replaces: Option<MdmId>,
     ) -> Result<Option<ChangeMembersReply>, Status> {
         let id = MdmId(request.id);
-        let (spares, as_spare) = (self.spares(group), Vec::from_iter(request.spare.then_some(request.id)));
+        let spares = self.spares(group);
+        let as_spare = Vec::from_iter(request.spare.then_some(request.id));
         let others = || group.members.iter().filter(|(other, _)| Some(**other) != replaces);
         if group.members.contains_key(&id) {
             self.check_same_node(group, request).await?;

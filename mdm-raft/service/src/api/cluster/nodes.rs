@@ -47,7 +47,8 @@ impl Nodes for Api {
     }
 
     async fn enter_maintenance(&self, request: Request<pb::NodeMaintenanceRequest>) -> Reply<pb::ChangeNodeReply> {
-        let (pb::NodeMaintenanceRequest { request, node }, members) = (request.into_inner(), self.members());
+        let pb::NodeMaintenanceRequest { request, node } = request.into_inner();
+        let members = self.members();
         // The votes stay where they are until the command is applied, which checks that no other node took a turn.
         let _guard = members.begin_change().await?;
         let (_, seen) = self.read(false, |state| state.hosts().in_maintenance()).await?;

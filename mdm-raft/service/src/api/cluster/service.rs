@@ -44,7 +44,8 @@ impl Cluster for Api {
 
     async fn transfer_leader(&self, request: Request<TransferLeaderRequest>) -> Reply<TransferLeaderReply> {
         self.require_leader()?;
-        let (quorum, to) = (self.group().quorum(), MdmId(request.into_inner().to));
+        let quorum = self.group().quorum();
+        let to = MdmId(request.into_inner().to);
         let candidates: BTreeSet<_> = match quorum.member(to).map(|member| member.role) {
             None if to == MdmId(0) => {
                 quorum.voters().filter(|it| it.id != quorum.viewer && !it.is_witness).map(|it| it.id).collect()
@@ -83,7 +84,9 @@ impl Cluster for Api {
 
     async fn identify(&self, _: Request<IdentifyRequest>) -> Reply<Identity> {
         let group = self.group();
-        let (identity, last_log, outage) = (group.identity(), group.last_log_position().await, group.outage());
+        let identity = group.identity();
+        let last_log = group.last_log_position().await;
+        let outage = group.outage();
         let leader = group.leader().get().leader.filter(|_| group.has_had_quorum() && outage < MAX_SILENCE);
         Ok(Response::new(Identity {
             cluster_id: identity.cluster.as_bytes().to_vec(),
@@ -104,18 +107,21 @@ impl Cluster for Api {
     }
 
     async fn add_node(&self, request: Request<AddNodeRequest>) -> Reply<ChangeMembersReply> {
-        let (api, request) = (self.clone(), request.into_inner());
+        let api = self.clone();
+        let request = request.into_inner();
         self.check_may_add_member(request.id)?;
         run_to_completion(async move { api.members().add_member(request).await }).await
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Reply<ChangeMembersReply> {
-        let (api, request) = (self.clone(), request.into_inner());
+        let api = self.clone();
+        let request = request.into_inner();
         run_to_completion(async move { api.members().remove_member(request).await }).await
     }
 
     async fn replace_node(&self, request: Request<ReplaceNodeRequest>) -> Reply<ChangeMembersReply> {
-        let (api, request) = (self.clone(), request.into_inner());
+        let api = self.clone();
+        let request = request.into_inner();
         run_to_completion(async move { api.members().replace_member(request).await }).await
     }
 
@@ -144,7 +150,8 @@ impl Cluster for Api {
     }
 
     async fn recover(&self, request: Request<pb::RecoverRequest>) -> Reply<pb::RecoverReply> {
-        let (api, request) = (self.clone(), request.into_inner());
+        let api = self.clone();
+        let request = request.into_inner();
         run_to_completion(async move { api.continue_alone(request).await }).await
     }
 

@@ -27,7 +27,8 @@ impl Api {
         let guard = self.membership_lock().try_lock().ok().filter(|_| !self.restart().is_cancelled());
         let _guard =
             guard.ok_or_else(|| precondition_error("a recovery or a membership change is in progress".into()))?;
-        let (others, quorum) = (self.members().identities(IDENTIFY_TIMEOUT).await, self.group().quorum());
+        let others = self.members().identities(IDENTIFY_TIMEOUT).await;
+        let quorum = self.group().quorum();
         let me = quorum
             .member(quorum.viewer)
             .filter(|me| me.id.get() == request.id && quorum.standing == MemberStatus::Member);
@@ -43,8 +44,10 @@ impl Api {
         let revision = self.group().status().last_log.unwrap_or_default();
         if !request.dry_run {
             // Under a new store uuid this MDM refuses the Raft requests of old members that return after all.
-            let (group, node) = (self.group().clone(), MdmNode { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() });
-            let (survivor, abandoned) = ((me.id, node.store), Vec::from_iter(others.iter().map(|(id, _)| *id)));
+            let group = self.group().clone();
+            let node = MdmNode { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() };
+            let survivor = (me.id, node.store);
+            let abandoned = Vec::from_iter(others.iter().map(|(id, _)| *id));
             let former = group.members().get().apis;
             let prepare = move || {
                 let (applied, state) = group.read_stale(State::clone);

@@ -34,7 +34,8 @@ pub(super) fn bounded(DeviceProblems { refused, catalogs, unreadable, stalled }:
 
 /// Returns the findings, and the unreadable chunks.
 pub(super) fn collect(state: &State, reports: &Reports) -> (Vec<Finding>, Vec<UnreadableChunk>) {
-    let (mut findings, mut chunks) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut chunks = Vec::new();
     for (component, DeviceProblems { refused, catalogs, unreadable, stalled }) in reports.device_problems(MAX_AGE) {
         let Some(sds) = state.sds(SdsId(component.id)).filter(|sds| sds.alive) else { continue };
         let is_own = |id| state.device(DeviceId(id)).is_some_and(|device| device.sds == sds.id);

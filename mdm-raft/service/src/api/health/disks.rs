@@ -67,7 +67,8 @@ fn finding(id: DeviceId, disk: &DiskInfo) -> Option<Finding> {
         DiskHealth::Warning => (Code::DiskWarning, false),
     };
     let name: Vec<_> = ["disk", &disk.model, &disk.serial].into_iter().filter(|word| !word.is_empty()).collect();
-    let (object, cause) = (Noun::Device.named(id), format!("its {} reports: {}", name.join(" "), disk.detail));
+    let object = Noun::Device.named(id);
+    let cause = format!("its {} reports: {}", name.join(" "), disk.detail);
     let finding = if is_warning { Finding::warning(code, object, cause) } else { Finding::notice(code, object, cause) };
     let remedy = (code != Code::DiskWarning).then(|| format!("run `pflex setup replace-disk {id} DISK` on its host"));
     Some(Finding { remedy, ..finding })

@@ -44,8 +44,9 @@ pub(super) async fn list(api: &Api, request: &ListEventsRequest) -> Result<ListE
     };
     let or_endless = |bound: u64| if bound == 0 { u64::MAX } else { bound };
     let revisions = (Revision(request.after_revision), Revision(or_endless(request.before_revision)));
-    let (times, text, scope) =
-        (request.since_ms..or_endless(request.until_ms), request.text.to_lowercase(), Caller::sight());
+    let times = request.since_ms..or_endless(request.until_ms);
+    let text = request.text.to_lowercase();
+    let scope = Caller::sight();
     let has_text = |it: &pb::Event| {
         text.is_empty()
             || [&it.object, &it.what, &it.who, &it.severity].iter().any(|it| it.to_lowercase().contains(&text))

@@ -53,7 +53,8 @@ impl Api {
         reported.extend(self.shares().findings(Instant::now()));
         let scrubs = self.liveness().faults().into_iter();
         let unreadable_chunks = scrubs.map(|(id, (_, scrub))| (id, scrub.found.unreadable_chunks)).collect();
-        let (devices, now) = (&self.device_reports(), self.log_time());
+        let devices = &self.device_reports();
+        let now = self.log_time();
         let (mut findings, value) = self.read_local_copy(|state| {
             reported.extend(
                 [self.replication_findings(state), self.nvme_findings(state), limits::findings(state)].concat(),

@@ -64,7 +64,9 @@ impl LivenessService for Api {
             self.liveness().stream_opened(SdsId(sds));
         }
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_REPLIES);
-        let (api, heartbeats, caller) = (self.clone(), request.into_inner(), Caller::current());
+        let api = self.clone();
+        let heartbeats = request.into_inner();
+        let caller = Caller::current();
         tokio::spawn(async move {
             let stream = api.liveness().open_stream();
             let mut sender_sds = None;
@@ -232,7 +234,8 @@ async fn serve_heartbeats(
             },
         };
         api.check_caller_identity(ProcessRole::Sds, heartbeat.sds_id)?;
-        let (reported_log_time, beat_sent_ms) = (LogTime(heartbeat.log_time_ms), heartbeat.sent_ms);
+        let reported_log_time = LogTime(heartbeat.log_time_ms);
+        let beat_sent_ms = heartbeat.sent_ms;
         let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
         let metadata = device_conversion::reports_of(&heartbeat);
         let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
@@ -283,7 +286,8 @@ async fn serve_heartbeats(
         if let Err(error) = api.group().catch_up(reported_log_time) {
             warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
         }
-        let (log_time_ms, revision) = (api.leader_log_time(term)?.get(), revision.get());
+        let log_time_ms = api.leader_log_time(term)?.get();
+        let revision = revision.get();
         api.grace().record(parsed.sds, attestation, LogTime(log_time_ms));
         let newest_key_id = key_ids.last().copied().unwrap_or(0);
         let reply = BeatReply {

@@ -104,7 +104,8 @@ fn row(state: &State, mdms: &BTreeMap<MdmId, MdmNode>, avoided: bool, from: Node
         (_, Node::Client(_)) => return None,
     };
     let pb::LinkReport { state: link_state, probes, lost, rtt_us, .. } = link.to_message();
-    let (from, to) = (label(state, from)?.into(), label(state, link.peer)?.into());
+    let from = label(state, from)?.into();
+    let to = label(state, link.peer)?.into();
     Some(pb::Link { from, to, address, state: link_state, avoided, probes, lost, rtt_us })
 }
 

@@ -38,12 +38,14 @@ pub(super) fn bounded(paths: Vec<PathReport>) -> Vec<PathReport> {
 
 /// Returns one finding for each kind of fault.
 pub(super) fn findings(state: &State, reports: &Reports) -> Vec<Finding> {
-    let (mut owners, mut faults) = (BTreeMap::new(), BTreeMap::new());
+    let mut owners = BTreeMap::new();
+    let mut faults = BTreeMap::new();
     for (reporter, path) in reports.paths(MAX_AGE) {
         let Some(reporter) = state.component_label(reporter) else { continue };
         let local = if path.local.is_empty() { reporter.to_string() } else { path.local.clone() };
         owners.insert(local.clone(), reporter);
-        let (kind, mut ends) = (LinkState::from(path.state()), [local, path.remote]);
+        let kind = LinkState::from(path.state());
+        let mut ends = [local, path.remote];
         ends.sort();
         let worst = faults.entry(ends).or_insert((kind, path.for_ms));
         *worst = (kind, path.for_ms).max(*worst);

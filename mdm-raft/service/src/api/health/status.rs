@@ -20,7 +20,8 @@ use crate::api::{Api, convert};
 impl Api {
     /// Returns the status from this MDM's state and its view of the Raft group.
     pub(crate) fn cluster_status(&self, quorum: &Quorum) -> ClusterStatus {
-        let (device_reports, soft_state) = (self.device_reports(), self.soft_state());
+        let device_reports = self.device_reports();
+        let soft_state = self.soft_state();
         let (findings, mut status) = self.assess(quorum, |state| ClusterStatus {
             cluster_id: self.cluster().as_bytes().to_vec(),
             leader: quorum.leader.map_or(0, MdmId::get),
@@ -55,7 +56,8 @@ fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
         MemberRole::Voter => "follower",
         MemberRole::Spare | MemberRole::Learner => "learner",
     };
-    let (raft, api) = (member.node.raft_address.clone(), member.node.api_address.clone());
+    let raft = member.node.raft_address.clone();
+    let api = member.node.api_address.clone();
     ClusterMember {
         id: member.id.get(),
         addresses: Some(pb::Addresses { raft, api, ..pb::Addresses::default() }),
@@ -71,7 +73,8 @@ fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
 fn update_mdm_rows(components: &mut Vec<pb::Component>, quorum: &Quorum) {
     // A member that failed before it could register has no row in the state.
     for member in quorum.members.iter().filter(|member| member.is_down()) {
-        let (kind, name) = (ComponentKind::Mdm.into(), member.name());
+        let kind = ComponentKind::Mdm.into();
+        let name = member.name();
         if !components.iter().any(|row| row.kind == kind && row.name == name) {
             components.push(pb::Component { kind, name, ..pb::Component::default() });
         }
@@ -84,7 +87,8 @@ fn update_mdm_rows(components: &mut Vec<pb::Component>, quorum: &Quorum) {
             MemberState::Unreachable | MemberState::Stalled => Status::Down,
         };
         if row.status != status.to_string() {
-            (row.status, row.since_log_ms) = (status.to_string(), 0);
+            row.status = status.to_string();
+            row.since_log_ms = 0;
             row.why = member.state.fault().unwrap_or_default().to_owned();
         }
         row.heard_ms_ago = member.last_contact.map(|ago| ago.as_millis() as u64);
@@ -114,7 +118,8 @@ fn totals(state: &State, device_reports: &DeviceReports) -> ClusterStatus {
         status.rebuild_groups_done += job.pgs_done;
     }
     for pool in state.all_pools() {
-        let (usage, space) = (state.usage_of(pool), state.capacity().pool_space(pool, device_reports));
+        let usage = state.usage_of(pool);
+        let space = state.capacity().pool_space(pool, device_reports);
         status.capacity_bytes += space.capacity.get();
         if let Some(left) = space.left {
             status.writable_bytes = Some(status.writable_bytes().saturating_add(left.writable.get()));

@@ -48,7 +48,8 @@ impl Vitals for Api {
         let request = request.into_inner();
         let (_, rows) = self
             .read(request.stale, |state| {
-                let (component, scope) = (find(state, request.kind(), &request.name)?, Caller::sight());
+                let component = find(state, request.kind(), &request.name)?;
+                let scope = Caller::sight();
                 let sdc = state.sdc(component.id.into()).filter(|_| component.kind == Kind::Sdc);
                 if !scope.sees(sdc.map_or("", |sdc| &sdc.project)) {
                     return Err(crate::api::error::not_found(&component.kind.to_string(), &request.name));

@@ -96,7 +96,8 @@ impl Ring {
             return None;
         }
         let first = self.updates.partition_point(|update| update.revision <= revision);
-        let (mut bytes, mut batch) = (0_usize, Vec::new());
+        let mut bytes = 0_usize;
+        let mut batch = Vec::new();
         for update in self.updates.range(first..) {
             bytes = bytes.saturating_add(update.bytes.len());
             if bytes > max_bytes && !batch.is_empty() {

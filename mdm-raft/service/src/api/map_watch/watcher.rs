@@ -178,7 +178,9 @@ impl Watcher {
     }
 
     fn progress(&self, members: &Members) -> Reply {
-        let (revision, mdms, mdms_as_of) = (self.sent.get(), members.apis.clone(), members.as_of);
+        let revision = self.sent.get();
+        let mdms = members.apis.clone();
+        let mdms_as_of = members.as_of;
         let reached = self.api.read_local(|state| state.recovery().log_point());
         let reached = HistoryPoint { revision: reached.revision.get(), leadership: reached.leadership.0 };
         let table = self.api.group().tls().networks().table();

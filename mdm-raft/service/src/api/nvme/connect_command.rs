@@ -12,7 +12,8 @@ const RECONNECT: &str = "--ctrl-loss-tmo=-1 --reconnect-delay=2";
 /// Discovers through a gateway that works, if there is one. `None` without any gateway.
 pub(super) fn build(nqn: &str, keys: Option<&HostKeys>, gateways: &[pb::NvmeGateway]) -> Option<pb::HostConnection> {
     let gateway = gateways.iter().min_by_key(|gateway| !gateway.problem.is_empty())?;
-    let (ip, port) = (gateway.address.parse::<SocketAddr>().ok()?.ip(), gateway.discovery_port);
+    let ip = gateway.address.parse::<SocketAddr>().ok()?.ip();
+    let port = gateway.discovery_port;
     let mut command =
         format!("nvme connect-all --transport=tcp --traddr={ip} --trsvcid={port} --hostnqn={nqn} {RECONNECT}");
     let secrets = keys.map(|keys| [secret_text(&keys.host_key), secret_text(&keys.controller_key)]);

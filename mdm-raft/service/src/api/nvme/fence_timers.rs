@@ -57,7 +57,9 @@ mod tests {
 
     #[test]
     fn only_a_token_request_or_an_election_restarts_the_wait() {
-        let (mut timers, host, start) = (FenceTimers::default(), SdcId(1), Instant::now());
+        let mut timers = FenceTimers::default();
+        let host = SdcId(1);
+        let start = Instant::now();
         let left = |timers: &mut FenceTimers, term, claim, seconds| {
             timers.time_left(term, host, claim, start + Duration::from_secs(seconds)).as_secs()
         };

@@ -46,7 +46,8 @@ impl Gateways for Api {
             refusals,
         } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
-        let (sdc, term) = (SdcId(sdc_id), self.await_leader().await?);
+        let sdc = SdcId(sdc_id);
+        let term = self.await_leader().await?;
         self.require_caught_up_leader()?;
         let at = Instant::now();
         if self.read_local(|state| state.nvme().is_approved_gateway(sdc)) {
@@ -114,7 +115,8 @@ impl Gateways for Api {
             let (claims, revision) = own_claim(state).ok_or_else(superseded)?;
             let mut timers = self.gateway_reports().fence_timers();
             timers.retain(|host| state.nvme().host(host).is_some());
-            let (host, now) = (SdcId(host_id), Instant::now());
+            let host = SdcId(host_id);
+            let now = Instant::now();
             let time_left = timers.time_left(term, host, claims, now);
             // Within a term, log time runs at least as fast as real time.
             let issued_by = self.log_time().get().saturating_sub(timers.waited(host, now).as_millis() as u64);

@@ -70,7 +70,8 @@ impl Hosts for Api {
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListHostsReply> {
         let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| {
-            let (mut hosts, scope) = (self.host_rows(state, &state.resolve(EntityKind::Sdc, &name)), Caller::sight());
+            let mut hosts = self.host_rows(state, &state.resolve(EntityKind::Sdc, &name));
+            let scope = Caller::sight();
             hosts.retain(|host| scope.entity(state, EntityKind::Sdc, &host.name).is_some());
             let is_seen = |it: &pb::HostNamespace| !scope.is_project() || scope.volume(state, &it.volume).is_some();
             hosts.iter_mut().for_each(|host| host.namespaces.retain(is_seen));
@@ -131,7 +132,8 @@ impl Hosts for Api {
 
 impl Api {
     async fn create_host(&self, request: Option<RequestId>, create: proto::CreateHost) -> Reply<pb::NvmeHost> {
-        let (name, nqn) = (create.name.clone(), create.nqn.clone());
+        let name = create.name.clone();
+        let nqn = create.nqn.clone();
         self.read_local(|state| check_new_client(state, &name))?;
         // Each attempt has new keys.
         self.propose_measured(request, body(Action::CreateHost(create))).await?;

@@ -49,7 +49,8 @@ struct GatewayView {
 
 impl Api {
     pub(in crate::api) fn nvme_findings(&self, state: &State) -> Vec<Finding> {
-        let (gateways, mut found) = (self.gateway_views(state), Vec::new());
+        let gateways = self.gateway_views(state);
+        let mut found = Vec::new();
         let mut add = |code, severity, noun: Noun, name: &str, cause: String| {
             found.push(Finding::new(code, severity, noun.named(name), cause).related_to(Noun::Sdc.named(name)));
         };
@@ -107,7 +108,8 @@ impl Api {
         let own = gateways.iter().find(|it| it.row.sdc_id == gateway.get() && it.is_listening);
         let Some(own) = own.filter(|_| state.has_attributes()) else { return Vec::new() };
         let change = |id: &u32| {
-            let (host, is_connected) = (state.nvme().host(SdcId(*id))?, own.hosts.contains(id));
+            let host = state.nvme().host(SdcId(*id))?;
+            let is_connected = own.hosts.contains(id);
             // A claim can predate the format, or outlast a time in which its gateway was silent.
             let is_claimed = host.claim.as_ref().is_some_and(|claim| claim.gateway_id == gateway.get());
             let is_news = match is_connected {
@@ -198,7 +200,8 @@ impl Api {
             leader.is_leader && report.term == leader.term && state.nvme().is_approved_gateway(*id)
         });
         let view = |(sdc, gateway): (&Sdc, &NvmeGateway)| {
-            let (connected_hosts, problem) = (BTreeSet::new(), String::new());
+            let connected_hosts = BTreeSet::new();
+            let problem = String::new();
             let awaited = GatewayReport {
                 term: leader.term,
                 at: Instant::now(),
@@ -257,7 +260,8 @@ pub(super) fn gateway_row(sdc: &Sdc, gateway: &NvmeGateway) -> pb::NvmeGateway {
 /// Returns a host's namespaces without the names of their volumes.
 pub(super) fn namespaces(state: &State, id: SdcId, host: &NvmeHost) -> impl Iterator<Item = pb::HostNamespace> {
     host.namespaces.iter().filter_map(move |(namespace, volume)| {
-        let (volume, mapping) = (state.volume(VolumeId(*volume))?, state.mapping(VolumeId(*volume), id)?);
+        let mapping = state.mapping(VolumeId(*volume), id)?;
+        let volume = state.volume(VolumeId(*volume))?;
         Some(pb::HostNamespace {
             id: *namespace,
             volume_id: volume.id.get(),

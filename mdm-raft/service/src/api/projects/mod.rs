@@ -24,7 +24,8 @@ impl Projects for Api {
     }
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListProjectsReply> {
-        let (pb::ListRequest { stale, name, .. }, scope) = (request.into_inner(), Caller::sight());
+        let pb::ListRequest { stale, name, .. } = request.into_inner();
+        let scope = Caller::sight();
         let is_wanted = |project: &&Project| scope.sees(&project.name) && (name.is_empty() || project.name == name);
         let list =
             |state: &State| state.projects().all().filter(is_wanted).map(|project| row(state, project)).collect();

@@ -16,7 +16,8 @@ pub(in crate::api) fn refuse_foreign(api: &Api, kind: EntityKind, name: &str) ->
 /// Shows a project the smaller of what the pool and the quota allow. A volume counts as used in full.
 pub(in crate::api) fn pool(state: &State, scope: &Scope, row: pb::PoolRow) -> pb::PoolRow {
     let Some((quota, provisioned)) = quota_and_use(state, scope) else { return row };
-    let (left, capacity_bytes) = (quota.saturating_sub(provisioned), row.capacity_bytes.min(quota));
+    let left = quota.saturating_sub(provisioned);
+    let capacity_bytes = row.capacity_bytes.min(quota);
     let used_bytes = provisioned.min(capacity_bytes);
     pb::PoolRow {
         capacity_bytes,
@@ -47,11 +48,15 @@ pub(in crate::api) fn status(state: &State, scope: &Scope, mut status: pb::Clust
             status.reasons.push(reason);
         }
     }
-    (status.keys, status.fault_sets, status.awaited_sds) = (Vec::new(), Vec::new(), Vec::new());
-    (status.rebuilds_running, status.rebuilds_waiting) = (0, 0);
+    status.keys = Vec::new();
+    status.fault_sets = Vec::new();
+    status.awaited_sds = Vec::new();
+    status.rebuilds_running = 0;
+    status.rebuilds_waiting = 0;
     if let Some((quota, provisioned)) = quota_and_use(state, scope) {
         status.capacity_bytes = status.capacity_bytes.min(quota);
-        (status.provisioned_bytes, status.used_bytes) = (provisioned, provisioned.min(status.capacity_bytes));
+        status.provisioned_bytes = provisioned;
+        status.used_bytes = provisioned.min(status.capacity_bytes);
         status.writable_bytes = status.writable_bytes.map(|writable| writable.min(quota.saturating_sub(provisioned)));
     }
     status

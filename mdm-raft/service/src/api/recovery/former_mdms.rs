@@ -34,8 +34,8 @@ impl FormerMdms {
 pub(in crate::api) async fn run(api: Api) {
     let stop_all = || async {
         loop {
-            let (former, members) =
-                (api.read_local(|state| state.former_mdms_to_stop().to_vec()), api.group().members().get());
+            let former = api.read_local(|state| state.former_mdms_to_stop().to_vec());
+            let members = api.group().members().get();
             let former = former.iter().filter(|address| !members.apis.contains(address));
             let found = join_all(former.map(|address| stop(&api, address))).await;
             *api.former_mdms().findings() = found.into_iter().flatten().collect();
@@ -64,7 +64,8 @@ async fn stop(api: &Api, address: &str) -> Option<Finding> {
     }
     let is_stopped =
         found.superseded_by != 0 || matches!(timeout(CALL_TIMEOUT, client.supersede(request)).await, Ok(Ok(_)));
-    let (object, what) = (Noun::Mdm.named(format!("at {address}")), format!("mdm{} from before the restore", found.id));
+    let object = Noun::Mdm.named(format!("at {address}"));
+    let what = format!("mdm{} from before the restore", found.id);
     Some(match is_stopped {
         true => Finding::notice(
             Code::FormerMdm,

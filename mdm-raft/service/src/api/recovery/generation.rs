@@ -47,7 +47,8 @@ impl Api {
 
     /// Refuses the request if this MDM or its caller knows of a newer generation.
     pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
-        let (id, ours) = (self.group().identity().node, self.group().generation().get());
+        let id = self.group().identity().node;
+        let ours = self.group().generation().get();
         let is_caller_ahead = ours != 0 && theirs > ours;
         if let Some(generation) = self.group().superseded_by().get() {
             // Every program answers `not-leader` by trying its other addresses, where the restored cluster may be.

@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_revision_is_dated_by_the_first_report_that_the_log_still_lacks() {
-        let (detector, start) = (RollbackDetector::default(), Instant::now());
+        let detector = RollbackDetector::default();
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let report = |revision, last_log, seconds| detector.committed_ahead(Revision(revision), last_log, at(seconds));
         assert_eq!(report(20, 10, 0), (Revision(20), at(0)));

@@ -49,7 +49,8 @@ fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationW
     let load = |sdc_id: &u32| state.replications().all_replications().filter(|it| it.worker == *sdc_id).count();
     state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(
         |replication| {
-            let (peer, current) = (state.replications().peer(replication.peer_id)?, SdcId(replication.worker));
+            let peer = state.replications().peer(replication.peer_id)?;
+            let current = SdcId(replication.worker);
             if peer.has_worker(current) && !api.workers().is_gone(current) {
                 return None;
             }

@@ -76,7 +76,8 @@ impl Api {
     }
 
     pub(super) fn replication_row(&self, state: &State, replication: &Replication) -> pb::Replication {
-        let (peer, worker) = (state.replications().peer(replication.peer_id), SdcId(replication.worker));
+        let peer = state.replications().peer(replication.peer_id);
+        let worker = SdcId(replication.worker);
         // A paused primary may be connected to another worker than the one that received its last transfer.
         let others = peer.iter().filter(|_| replication.is_standby).flat_map(|peer| &peer.workers);
         let mut reporters = [worker].into_iter().chain(others.map(|other| SdcId(other.sdc_id)));
@@ -123,7 +124,8 @@ impl Api {
             let severity = if peer.replications == 0 { Severity::Info } else { Severity::Warning };
             Finding::new(Code::PeerUnreachable, severity, Noun::Peer.named(&peer.name), peer.problem)
         });
-        let (mut found, reports) = (Vec::from_iter(peers), self.workers().key_reports(true));
+        let mut found = Vec::from_iter(peers);
+        let reports = self.workers().key_reports(true);
         for replication in state.replications().all_replications() {
             let row = self.replication_row(state, replication);
             found.extend(finding(&row));
@@ -202,7 +204,8 @@ fn volume_rows(state: &State, replication: &Replication) -> Vec<pb::ReplicatedVo
 }
 
 fn finding(row: &pb::Replication) -> Option<Finding> {
-    let (peer, lag) = (&row.peer, format_ms(row.lag_ms.unwrap_or(0) / 1_000 * 1_000));
+    let peer = &row.peer;
+    let lag = format_ms(row.lag_ms.unwrap_or(0) / 1_000 * 1_000);
     let if_stuck = if row.problem.is_empty() { Severity::Info } else { Severity::Warning };
     let (severity, why) = match row.state() {
         ReplicationState::Unspecified | ReplicationState::Replicating => return None,

@@ -40,7 +40,8 @@ impl Replications for Api {
         let peer = self.set_peer(request, &name, settings, Some(pairing)).await?;
         // From the state, because a retry must get the token of the first attempt.
         let token = self.read_local(|state| {
-            let (peer, keys) = (state.replications().peer(peer.id)?, state.replications().keys_of_peer(peer.id)?);
+            let keys = state.replications().keys_of_peer(peer.id)?;
+            let peer = state.replications().peer(peer.id)?;
             Some(PeerToken {
                 addresses: peer
                     .workers

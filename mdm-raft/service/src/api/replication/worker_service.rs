@@ -129,8 +129,8 @@ impl ReplicationWorkers for Api {
             settings: volume.settings,
             is_recovered: volume.is_recovered,
         };
-        let (call, mut volumes) =
-            (self.volumes_of_call(replication)?.0, Vec::from_iter(volumes.into_iter().map(offer)));
+        let call = self.volumes_of_call(replication)?.0;
+        let mut volumes = Vec::from_iter(volumes.into_iter().map(offer));
         self.read_local(|state| self.keep_readable_keys(state, &call, &mut volumes))?;
         let begin = proto::BeginReceive { name, rpo_ms, bandwidth_limit, age_ms, base_point_id, volumes };
         self.step(Some(call), id, Step::BeginReceive(begin)).await
@@ -182,15 +182,16 @@ impl Api {
     ) -> Result<(), Status> {
         let peer = own_peer(state, call.sdc_id, call.peer_id)?;
         let Some(replication) = state.replications().replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
-        let (reports, are_all) = (self.workers().key_reports(false), self.workers().have_all_polled());
+        let reports = self.workers().key_reports(false);
+        let are_all = self.workers().have_all_polled();
         for offer in offers.iter_mut().filter(|offer| (1..=MAX_WRAPPED_KEY_BYTES).contains(&offer.wrapped_key.len())) {
             let Some((_, volume)) =
                 state.replications().members_of(replication).find(|(member, _)| member.id == offer.member)
             else {
                 continue;
             };
-            let (held, offered) =
-                (&state.replications().newest_content(replication, volume).wrapped_key, offer.wrapped_key.clone());
+            let held = &state.replications().newest_content(replication, volume).wrapped_key;
+            let offered = offer.wrapped_key.clone();
             offer.wrapped_key = self.workers().declined_keys().choose(volume.id, held, offered, &reports, are_all);
         }
         Ok(())

@@ -104,7 +104,8 @@ impl Snapshots for Api {
     async fn usage(&self, request: Request<pb::VolumeUsageRequest>) -> Reply<pb::VolumeUsageReply> {
         // Only the leader receives the servers' space usage reports, so a follower cannot answer this.
         self.require_leader()?;
-        let (name, device_reports) = (request.into_inner().volume, self.device_reports());
+        let name = request.into_inner().volume;
+        let device_reports = self.device_reports();
         let usage = |state: &State| {
             let usage = state.capacity().volume_usage(Caller::sight().volume(state, &name)?, &device_reports);
             Some(pb::VolumeUsageReply {
@@ -228,7 +229,8 @@ impl Api {
                 return Err(grpc_error_status::status(Reason::UnknownOutcome, what));
             }
         }
-        let (client, sequence) = (ClientId(request.client_id), ClientSequence(request.sequence));
+        let client = ClientId(request.client_id);
+        let sequence = ClientSequence(request.sequence);
         Ok(self.read_local(|state| state.sessions().stored_outcome(client, sequence)?.result.clone()))
     }
 }

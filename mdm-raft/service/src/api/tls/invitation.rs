@@ -100,7 +100,9 @@ impl Api {
 
     /// Returns the token that admits this process, or has already admitted it.
     pub(super) fn admitting_token(&self, secret: &Bearer, role: ProcessRole, key: &[u8]) -> Result<JoinToken, Status> {
-        let (id, hash, now) = (JoinTokenId(secret.id()), TokenHash(secret.hash()), self.log_time());
+        let id = JoinTokenId(secret.id());
+        let hash = TokenHash(secret.hash());
+        let now = self.log_time();
         let check = |state: &State| {
             let token = (choose(state, (id, hash), role, key), hash);
             let token = state.auth().check_join_token(JoinApplicant { token, part: role, public_key: key }, now)?;

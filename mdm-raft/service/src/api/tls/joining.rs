@@ -280,7 +280,8 @@ impl Joining for Api {
             Err(_) => Signer::self_signed(self.cluster(), generation),
         };
         let signer = signer.map_err(|error| signing_error(&error))?;
-        let (certificate, between) = (signer.certificate().to_owned(), signer.cross_certificate().to_owned());
+        let certificate = signer.certificate().to_owned();
+        let between = signer.cross_certificate().to_owned();
         let body = Body::MakeAuthority(proto::MakeAuthority { certificate, key: signer.key(), generation, between });
         self.propose_once(request.into_inner().request, body).await?;
         Ok(Response::new(pb::RotateAuthorityReply { generation }))
@@ -307,7 +308,8 @@ impl Api {
                 .or_else(|| fingerprint(&state.auth().trusted_cas().next_back()?.certificate))
         });
         let ca_fingerprint = ca_fingerprint.ok_or_else(error::unexpected_result)?;
-        let (id, token) = (secret.id(), JoinToken { secret, ca_fingerprint }.to_string());
+        let id = secret.id();
+        let token = JoinToken { secret, ca_fingerprint }.to_string();
         Ok(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() })
     }
 

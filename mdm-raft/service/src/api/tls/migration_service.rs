@@ -108,16 +108,15 @@ impl Api {
         let request = request.into_inner();
         let term = self.require_leader()?;
         self.check_registration_identity(request.kind(), &request.name)?;
-        let (is_open, own) = (
-            !self.read_local(|state| state.auth().requires_authentication()),
-            TlsMode::from_message(request.encryption()),
-        );
+        let is_open = !self.read_local(|state| state.auth().requires_authentication());
+        let own = TlsMode::from_message(request.encryption());
         let keep_stage = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
         if !is_open && own.is_none() {
             return Ok(keep_stage(CLOSED_POLL_MS));
         }
         let process = self.process_named(request.kind(), &request.name)?;
-        let (now, leader) = (Instant::now(), Process::Member(ProcessRole::Mdm, self.group().identity().node.get()));
+        let now = Instant::now();
+        let leader = Process::Member(ProcessRole::Mdm, self.group().identity().node.get());
         let (next_stage, is_running) = {
             let mut migration = self.tls_migration();
             let migration = migration.in_term(term);

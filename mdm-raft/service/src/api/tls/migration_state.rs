@@ -209,14 +209,17 @@ mod tests {
 
     impl Cluster {
         fn new(loses_stage: bool) -> Self {
-            let (stages, down) = ([None; PROCESSES], [false; PROCESSES]);
-            let (migrations, now) = (std::array::from_fn(|_| TlsMigration::default()), Instant::now());
+            let stages = [None; PROCESSES];
+            let down = [false; PROCESSES];
+            let migrations = std::array::from_fn(|_| TlsMigration::default());
+            let now = Instant::now();
             Self { now, stages, down, migrations, leader: 0, term: 1, direction: None, loses_stage }
         }
 
         fn step(&mut self, rng: &mut ChaCha8Rng) {
             self.now += Duration::from_millis(rng.random_range(0..3_000));
-            let (leader, sender) = (process(self.leader), rng.random_range(0..PROCESSES));
+            let leader = process(self.leader);
+            let sender = rng.random_range(0..PROCESSES);
             let known = self.migrations[self.leader].in_term(self.term);
             match rng.random_range(0..100) {
                 0..70 if !self.down[sender] => {
@@ -263,7 +266,8 @@ mod tests {
     fn processes_are_always_at_compatible_stages() {
         let mut secured = 0;
         for seed in Seeds::half_fixed(300) {
-            let (mut rng, mut cluster) = (rng(seed), Cluster::new(false));
+            let mut rng = rng(seed);
+            let mut cluster = Cluster::new(false);
             for step in 0..600 {
                 cluster.step(&mut rng);
                 assert_eq!(cluster.incompatible_stages(), None, "seed {seed}, step {step}: {:?}", cluster.stages);
@@ -276,7 +280,8 @@ mod tests {
     #[test]
     fn a_process_that_loses_its_stage_is_detected() {
         let notices = |seed| {
-            let (mut rng, mut cluster) = (rng(seed), Cluster::new(true));
+            let mut rng = rng(seed);
+            let mut cluster = Cluster::new(true);
             (0..600).any(|_| {
                 cluster.step(&mut rng);
                 cluster.incompatible_stages().is_some()
@@ -287,8 +292,10 @@ mod tests {
 
     #[test]
     fn a_down_or_pinned_process_blocks_the_migration() {
-        let (now, leader) = (Instant::now(), process(0));
-        let (accept, later) = (Some(TlsMode::Accept), now + POLL_TIMEOUT);
+        let now = Instant::now();
+        let leader = process(0);
+        let accept = Some(TlsMode::Accept);
+        let later = now + POLL_TIMEOUT;
         let mut migration = TlsMigration::default();
         let all = [process(0), process(1)];
         migration.report_stage(process(0), None, false, &leader, now);
@@ -318,7 +325,9 @@ mod tests {
 
     #[test]
     fn tracked_consoles_expire_and_are_bounded() {
-        let (now, leader, mut migration) = (Instant::now(), process(0), TlsMigration::default());
+        let now = Instant::now();
+        let leader = process(0);
+        let mut migration = TlsMigration::default();
         for number in 0..MAX_CONSOLES + 9 {
             migration.report_stage(Process::Console(number.to_string()), None, false, &leader, now);
         }

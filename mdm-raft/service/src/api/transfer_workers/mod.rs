@@ -33,7 +33,8 @@ const MIN_RECHECK: Duration = Duration::from_millis(20);
 impl TransferWorkers for Api {
     async fn poll(&self, request: Request<pb::WorkerPoll>) -> Result<Response<pb::WorkerAssignments>, Status> {
         let poll = request.into_inner();
-        let (sdc, known) = (SdcId(poll.sdc_id), poll.digest);
+        let sdc = SdcId(poll.sdc_id);
+        let known = poll.digest;
         self.check_caller_identity(ProcessRole::Sdc, poll.sdc_id)?;
         let term = self.await_leader().await?;
         self.require_caught_up_leader()?;
@@ -45,7 +46,8 @@ impl TransferWorkers for Api {
         let hold = if is_named { HOLD } else { IDLE_HOLD };
         let deadline = Instant::now() + hold;
         let _polling = self.read_local(is_approved).then(|| self.workers().record_poll(term, poll, hold));
-        let (mut woken, mut leader) = (self.workers().subscribe(), self.group().leader());
+        let mut woken = self.workers().subscribe();
+        let mut leader = self.group().leader();
         loop {
             let mut applied = self.group().subscribe();
             let assignments = self.read_local(|state| match is_approved(state) {

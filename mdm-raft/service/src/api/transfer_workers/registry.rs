@@ -67,7 +67,9 @@ impl Workers {
         }
         report.peers.iter_mut().for_each(|peer| peer.without_primary.truncate(MAX_STATUSES));
         report.opens = report.opens.into_iter().take(MAX_STATUSES).collect();
-        let (sdc, now, mut table) = (SdcId(report.sdc_id), Instant::now(), self.table());
+        let sdc = SdcId(report.sdc_id);
+        let now = Instant::now();
+        let mut table = self.table();
         if table.leadership.is_none_or(|(known, _)| known != term) {
             table.leadership = Some((term, now));
             table.workers.clear();

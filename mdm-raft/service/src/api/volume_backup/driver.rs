@@ -43,11 +43,13 @@ pub(in crate::api) async fn run(api: Api) {
 /// Every command here is guarded in the state machine, so a decision from an outdated state is merely refused.
 async fn run_as_leader(api: &Api) {
     *api.backups().leader_since() = Some(Instant::now());
-    let (mut schedules_checked, mut pause) = (Instant::now(), Duration::ZERO);
+    let mut schedules_checked = Instant::now();
+    let mut pause = Duration::ZERO;
     loop {
         api.backups().queries().expire(Instant::now());
         if schedules_checked.elapsed() >= IDLE_INTERVAL + pause {
-            (schedules_checked, pause) = (Instant::now(), api.read_local(review_pause));
+            schedules_checked = Instant::now();
+            pause = api.read_local(review_pause);
             let clocks = Clocks { log: api.log_time(), wall_ms: wall_ms() };
             for action in api.read_local_copy(|state| due::due_backups(state, clocks)) {
                 propose(api, action).await;

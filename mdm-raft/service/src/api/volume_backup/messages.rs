@@ -36,7 +36,8 @@ impl Api {
     }
 
     pub(crate) fn newest_backup_rows(&self, state: &State, only: Option<VolumeId>) -> Vec<pb::NewestBackup> {
-        let (now_ms, mut rows) = (wall_ms(), Vec::new());
+        let now_ms = wall_ms();
+        let mut rows = Vec::new();
         for target in state.backups().all_backup_targets() {
             let inventory = self.backups().probes().inventory(target.id);
             for (id, (backup, taken_at_ms)) in held(state, target, inventory.as_deref(), only) {
@@ -131,8 +132,8 @@ pub(super) fn mark_damaged(state: &State, reply: &mut pb::ListBackupsReply) {
 }
 
 pub(super) fn schedule_row(state: &State, schedule: &BackupSchedule) -> Option<pb::BackupSchedule> {
-    let (policy, target) =
-        (state.snapshots().policy(schedule.policy)?, state.backups().backup_target(schedule.target)?);
+    let policy = state.snapshots().policy(schedule.policy)?;
+    let target = state.backups().backup_target(schedule.target)?;
     let problem = if policy.paused {
         format!("its snapshot schedule is paused; run `pflex schedule resume {}`", policy.name)
     } else if state.snapshots().volumes_on_policy(policy.id).next().is_none() {

@@ -109,7 +109,8 @@ impl Probes {
                     inventory.problems.iter_mut().for_each(|problem| *problem = printable(problem));
                     Arc::new((asked, inventory))
                 });
-                (survey.inventory, survey.failures.0) = (inventory, 0);
+                survey.inventory = inventory;
+                survey.failures.0 = 0;
             } else {
                 survey.failures = (survey.failures.0.saturating_add(1), printable(&answer.inventory_failure));
             }
@@ -161,8 +162,8 @@ impl Probes {
 
     fn start_if_due(&mut self, state: &State, target: &BackupTarget, sdc: SdcId, now: Instant) -> bool {
         let is_surveyor = self.first_working(target.id) == Some(sdc) && target.location.as_of_ms == 0;
-        let (probe, survey) =
-            (self.workers.entry((target.id, sdc)).or_default(), self.surveys.entry(target.id).or_default());
+        let probe = self.workers.entry((target.id, sdc)).or_default();
+        let survey = self.surveys.entry(target.id).or_default();
         if probe.open.is_some() {
             if probe.next <= Some(now) {
                 probe.record("the worker did not answer", now);
@@ -174,7 +175,8 @@ impl Probes {
         };
         let surveys = is_surveyor && (survey.next <= Some(now) || has_changed());
         if surveys {
-            (survey.next, survey.asked) = (Some(now + SURVEY_INTERVAL), state.revision());
+            survey.next = Some(now + SURVEY_INTERVAL);
+            survey.asked = state.revision();
         } else if probe.next > Some(now) {
             return false;
         }
@@ -190,7 +192,8 @@ impl Probes {
             probe: true,
             survey,
         };
-        (probe.open, probe.next) = (Some((query, state.revision())), Some(now + TIMEOUT));
+        probe.open = Some((query, state.revision()));
+        probe.next = Some(now + TIMEOUT);
         true
     }
 
@@ -225,7 +228,8 @@ mod tests {
 
     #[test]
     fn a_failing_worker_is_passed_over_after_two_probes_or_one_job() {
-        let (mut probes, target) = (Probes::default(), TargetId(1));
+        let mut probes = Probes::default();
+        let target = TargetId(1);
         let mut after = |sdc, failure| {
             probes.record(target, SdcId(sdc), failure, Instant::now());
             (probes.failures(target).count(), probes.is_passed_over(target, SdcId(1)))

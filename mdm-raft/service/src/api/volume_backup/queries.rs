@@ -135,7 +135,10 @@ impl Queries {
         }
         let _share = share()?;
         self.next_id += 1;
-        let (worker, tried, first_failure, answer) = (None, Vec::new(), None, None);
+        let worker = None;
+        let tried = Vec::new();
+        let first_failure = None;
+        let answer = None;
         let query = Query {
             question,
             worker,
@@ -232,11 +235,13 @@ impl Api {
         let share = || self.shares().backup_queries.try_take(Caller::current_holder().as_ref());
         let id = self.backups().queries().join(question, Instant::now(), share);
         let id = id.ok_or_else(|| retry("too many requests are waiting for backup workers"))?;
-        let (mut waiting, deadline) = (Waiting { api: self, id, has_answer: false }, Instant::now() + CALL_WAIT);
+        let mut waiting = Waiting { api: self, id, has_answer: false };
+        let deadline = Instant::now() + CALL_WAIT;
         while Instant::now() < deadline {
             let answered = self.backups().query_answered.notified();
             self.require_leader()?;
-            let (is_alive, wake) = (|sdc| self.workers().is_alive(sdc), || self.workers().wake());
+            let is_alive = |sdc| self.workers().is_alive(sdc);
+            let wake = || self.workers().wake();
             let answer = self.backups().queries().poll(id, is_alive, Instant::now(), wake);
             if let Some(answer) = answer {
                 waiting.has_answer = true;
@@ -282,7 +287,8 @@ mod tests {
 
     #[test]
     fn a_retry_joins_the_query_and_a_later_request_starts_another() {
-        let (mut queries, now) = (Queries::default(), Instant::now());
+        let mut queries = Queries::default();
+        let now = Instant::now();
         let id = queries.join(question(0), now, share).unwrap();
         assert_eq!(queries.poll(id, |sdc| sdc != SdcId(1), now, || ()), None);
         queries.leave(id, false);
@@ -297,7 +303,8 @@ mod tests {
 
     #[test]
     fn each_live_worker_is_tried_once_and_the_first_failure_is_reported() {
-        let (mut queries, now) = (Queries::default(), Instant::now());
+        let mut queries = Queries::default();
+        let now = Instant::now();
         let id = queries.join(question(0), now, share).unwrap();
         queries.poll(id, |_| true, now, || ());
         queries.answer(answer(1, id, "access denied"));
@@ -311,7 +318,8 @@ mod tests {
 
     #[test]
     fn queries_are_bounded_and_end_without_workers_or_callers() {
-        let (mut queries, now) = (Queries::default(), Instant::now());
+        let mut queries = Queries::default();
+        let now = Instant::now();
         let ids: Vec<u64> = (0..100).filter_map(|n| queries.join(question(n), now, share)).collect();
         assert_eq!(ids.len(), MAX_QUERIES);
         assert_eq!(queries.poll(ids[0], |_| false, now, || ()), None);

@@ -34,8 +34,9 @@ const RECHECK: Duration = Duration::from_millis(5);
 #[tonic::async_trait]
 impl Backups for Api {
     async fn set_target(&self, request: Request<pb::SetBackupTargetRequest>) -> Reply<pb::BackupTarget> {
-        let request = request.into_inner();
-        let (request, set) = (request.request, messages::set_target_command(request));
+        let message = request.into_inner();
+        let request = message.request;
+        let set = messages::set_target_command(message);
         let id = match self.earlier_result(request).await? {
             Some(id) => id,
             None => {
@@ -120,8 +121,9 @@ impl Backups for Api {
             let what = format!("backup {} is damaged and cannot be restored: {}", backup.id, backup.damage);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
-        let (is_own, mut needed, mut replaced) =
-            (backup.cluster_id == self.cluster().as_bytes(), BTreeMap::new(), Vec::new());
+        let is_own = backup.cluster_id == self.cluster().as_bytes();
+        let mut needed = BTreeMap::new();
+        let mut replaced = Vec::new();
         for stored in backup.volumes.iter_mut().filter(|volume| names.is_empty() || names.contains_key(&volume.name)) {
             let name = names.get(&stored.name).unwrap_or(&stored.name);
             let existing = self.read_local(|state| {
@@ -141,7 +143,8 @@ impl Backups for Api {
         let project = backup.volumes.first().map_or("", |volume| &volume.project);
         needed.iter().try_for_each(|(pool, bytes)| self.check_restore_fits(pool, project, *bytes))?;
         let _turn = self.internal_turn(&replaced).await?;
-        let (manifest, names) = (Some(messages::manifest(backup)), names.into_iter().collect());
+        let manifest = Some(messages::manifest(backup));
+        let names = names.into_iter().collect();
         let start = proto::StartRestore { target, manifest, names, pool, salvage, in_place };
         self.job_reply(self.propose_backup(request, Action::StartRestore(start)).await?)
     }
@@ -166,7 +169,8 @@ impl Backups for Api {
             0 => Some(self.backup_job_rows(state)),
             id => self.backup_job_row(state, JobId(id)).map(|job| vec![job]),
         };
-        let (mut jobs, scope) = (self.read(stale, list).await?.1.unwrap_or_default(), Caller::sight());
+        let mut jobs = self.read(stale, list).await?.1.unwrap_or_default();
+        let scope = Caller::sight();
         jobs.retain(|job| scope.sees(&job.project));
         if jobs.is_empty() && job_id != 0 {
             return Err(no_such_job(job_id));
@@ -199,7 +203,8 @@ impl Backups for Api {
     async fn list_schedules(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListBackupSchedulesReply> {
         let pb::ListRequest { stale, name, .. } = request.into_inner();
         let list = |state: &State| {
-            let (name, rows) = (state.resolve(EntityKind::Schedule, &name), self.backup_schedule_rows(state));
+            let name = state.resolve(EntityKind::Schedule, &name);
+            let rows = self.backup_schedule_rows(state);
             let scope = Caller::sight();
             let rows =
                 rows.into_iter().filter(|row| scope.entity(state, EntityKind::Schedule, &row.schedule).is_some());
@@ -222,7 +227,8 @@ impl Backups for Api {
             (_, None) => Vec::new(),
         };
         let seen = |state: &State| {
-            let (mut rows, scope) = (list(state), Caller::sight());
+            let mut rows = list(state);
+            let scope = Caller::sight();
             rows.retain(|row| state.volume(row.volume_id.into()).is_some_and(|volume| scope.sees(&volume.project)));
             rows
         };
@@ -292,7 +298,8 @@ impl Api {
             ))
         };
         let (target, access, volume) = self.read(false, find).await?.1?;
-        (list.target, list.volume) = (target.name.clone(), volume);
+        list.target = target.name.clone();
+        list.volume = volume;
         let known_damage = target.damaged.get(&list.backup).map(|why| (list.backup.clone(), why));
         let wanted = list.backup.clone();
         let mut reply = match (self.query_target(&target, access, queries::Request::List(list)).await, known_damage) {

@@ -23,7 +23,8 @@ impl Api {
     /// Returns the warnings about backups, for `pflex status` and `pflex why`. With many volumes they may be as old as
     /// [`review_pause`].
     pub(in crate::api) fn backup_findings(&self) -> Vec<Finding> {
-        let (now_ms, state) = (wall_ms(), &self.read_local(State::clone));
+        let now_ms = wall_ms();
+        let state = &self.read_local(State::clone);
         if let Some((_, findings)) =
             self.backups().reviewed().as_ref().filter(|it| it.0.elapsed() < review_pause(state))
         {
@@ -96,7 +97,8 @@ impl Api {
                 format!("what it holds is not known: {why}"),
             )
         });
-        let (mut findings, inventory) = (Vec::from_iter(workers.chain(unknown)), probes.inventory(target.id));
+        let mut findings = Vec::from_iter(workers.chain(unknown));
+        let inventory = probes.inventory(target.id);
         drop(probes);
         findings.extend(health::backups::findings(state, target, inventory.as_deref(), now_ms));
         findings
@@ -149,8 +151,8 @@ pub(in crate::api) fn explain(state: &State, object: &str) -> Option<Explanation
         }
         None => {
             let target = state.backups().all_backup_targets().find(|target| target.object() == object)?;
-            let (workers, jobs) =
-                (worker_names(state, target).join(", "), state.backups().backup_jobs_of(target.id).count());
+            let workers = worker_names(state, target).join(", ");
+            let jobs = state.backups().backup_jobs_of(target.id).count();
             let what = format!("it is at {}; workers: {workers}; unfinished jobs: {jobs}", target.location.url);
             (Noun::BackupTarget.named(&target.name), vec![what])
         }

@@ -53,7 +53,8 @@ impl BackupWorkers for Api {
             lost,
         } = request.into_inner();
         self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
-        let (id, sdc) = (JobId(job_id), SdcId(sdc_id));
+        let id = JobId(job_id);
+        let sdc = SdcId(sdc_id);
         let is_repeated = |state: &State| {
             let finished =
                 state.backups().finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
@@ -122,14 +123,16 @@ fn assignment(state: &State, job: &BackupJob) -> Option<pb::BackupAssignment> {
         backup.cluster_id = state.cluster()?.id.as_bytes().to_vec();
         backup.schedule.clone_from(&job.schedule);
         backup.metadata = job.kind != BackupJobKind::Backup && job.policy.is_none();
-        (backup.taken_at_ms, backup.encrypted) = (job.taken_wall_ms, target.encrypted);
+        backup.taken_at_ms = job.taken_wall_ms;
+        backup.encrypted = target.encrypted;
     }
     if job.kind == BackupJobKind::Verify {
         // The worker reports these names as damaged if it cannot read the manifest.
         let names = job.volumes.iter().map(|volume| volume.name.clone());
         backup.volumes = names.map(|name| pb::BackupVolume { name, ..Default::default() }).collect();
     }
-    let (mut volumes, mut settings_bytes) = (Vec::new(), 0);
+    let mut volumes = Vec::new();
+    let mut settings_bytes = 0;
     for volume in job.volumes.iter().filter(|volume| volume.internal.is_some()) {
         let internal = state.backups().job_volume(job, volume)?;
         let base = volume.base.as_ref().filter(|base| state.backups().is_usable_base(base, internal));

@@ -237,7 +237,8 @@ impl Tracker {
     pub(super) fn record_shutdown(&mut self, now: Instant, sds: SdsId, process: ProcessId) {
         let entry = self.entries.entry(sds).or_insert_with(|| Entry::new(process, now));
         if entry.process == process {
-            (entry.has_shut_down, entry.stream) = (true, None);
+            entry.has_shut_down = true;
+            entry.stream = None;
             entry.broken.get_or_insert(now);
         }
     }
@@ -411,7 +412,9 @@ impl Tracker {
         let registered: BTreeSet<SdsId> = servers.iter().map(|row| row.sds).collect();
         self.entries.retain(|sds, _| registered.contains(sds));
         let ended: BTreeSet<_> = self.recent_entries(now).flat_map(|entry| &entry.ended_peers).copied().collect();
-        let (mut verdicts, mut silent, mut near_timeout) = (Vec::new(), BTreeSet::new(), BTreeSet::new());
+        let mut verdicts = Vec::new();
+        let mut silent = BTreeSet::new();
+        let mut near_timeout = BTreeSet::new();
         for row in servers {
             let entry = self.entries.entry(row.sds).or_insert_with(|| Entry::new(row.process, now));
             if entry.process != row.process {
@@ -471,7 +474,8 @@ impl Entry {
     }
 
     fn verdict(&self, now: Instant, row: &RegisteredSds, thresholds: &Thresholds) -> Option<LivenessVerdict> {
-        let (sds, process) = (row.sds, self.process);
+        let sds = row.sds;
+        let process = self.process;
         if row.alive
             && let Some(why) = self.down_reason(now, thresholds)
         {
@@ -500,7 +504,8 @@ impl Entry {
         let failed: Vec<_> =
             row.devices.iter().filter(|d| d.2).filter_map(|d| Some((d.0, d.1, failure_of(d)?))).collect();
         if let Some((_, _, why)) = failed.first() {
-            let (why, devices) = (why.clone(), failed.iter().map(|d| (d.0, d.1)).collect());
+            let why = why.clone();
+            let devices = failed.iter().map(|d| (d.0, d.1)).collect();
             return Some(LivenessVerdict::DevicesDown { sds, process, devices, why });
         }
         let healthy: Vec<_> = row

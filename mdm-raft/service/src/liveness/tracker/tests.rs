@@ -266,7 +266,8 @@ impl ThreeServers {
     fn run_with_heartbeats_from(&mut self, who: &[u32], ms: u64) -> (BTreeSet<u32>, Vec<u64>) {
         let servers = [1, 2, 3].map(|n| without_devices(SdsId(n)));
         let thresholds = Thresholds::from_settings(&Settings::default());
-        let (mut down, mut transfers) = (BTreeSet::new(), Vec::new());
+        let mut down = BTreeSet::new();
+        let mut transfers = Vec::new();
         let end = self.ms + ms;
         while self.ms < end {
             let now = self.start + Duration::from_millis(self.ms);
@@ -368,7 +369,8 @@ fn a_refused_connection_after_a_broken_stream_marks_a_server_down_early() {
 
 #[test]
 fn without_proof_of_death_only_timeouts_count() {
-    let (start, mut tracker) = (Instant::now(), Tracker::default());
+    let start = Instant::now();
+    let mut tracker = Tracker::default();
     let thresholds = Thresholds { refused_is_proof: false, ..Thresholds::from_settings(&Settings::default()) };
     tracker.record_heartbeat(start, ONE, &parsed_heartbeat(0, false));
     tracker.stream_ended(start, SdsId(1), ONE);

@@ -25,7 +25,8 @@ async fn unmap(cluster: &Cluster) -> MappingReply {
 async fn map(cluster: &Cluster, access: Access) -> MappingReply {
     let mapped = cluster.client.write(TIMEOUT, |connection, request| async move {
         let access = access.into();
-        let (volume, sdc) = ("v".into(), "c".into());
+        let volume = "v".into();
+        let sdc = "c".into();
         let message = MapVolumeRequest { request: Some(request), volume, sdc, access, ..Default::default() };
         AdminClient::new(connection).map_volume(message).await
     });
@@ -78,7 +79,8 @@ async fn unmapping_does_not_wait_for_a_server_without_devices() {
     });
     created.await.unwrap();
     let registered = cluster.client.read(TIMEOUT, |connection| async move {
-        let (kind, name) = (ComponentKind::Sds.into(), "diskless".into());
+        let kind = ComponentKind::Sds.into();
+        let name = "diskless".into();
         let addresses = Some(Default::default());
         let message = RegisterRequest { kind, name, process_id: vec![9; 16], addresses, ..Default::default() };
         DiscoveryClient::new(connection).register(message).await
@@ -95,7 +97,8 @@ async fn unmapping_does_not_wait_for_a_server_without_devices() {
 async fn no_other_client_is_mapped_while_a_server_may_accept_the_old_writer() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
-    let (_one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let _one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
     cluster.create_sdc("c").await;
     cluster.create_sdc("other").await;
@@ -105,7 +108,9 @@ async fn no_other_client_is_mapped_while_a_server_may_accept_the_old_writer() {
 
     // The client would retry the refusal, so return it as the reply.
     let refused = cluster.client.write(TIMEOUT, |connection, request| async move {
-        let (volume, sdc, access) = ("v".into(), "other".into(), Access::ReadWrite.into());
+        let volume = "v".into();
+        let sdc = "other".into();
+        let access = Access::ReadWrite.into();
         let message = MapVolumeRequest { request: Some(request), volume, sdc, access, ..Default::default() };
         let status = AdminClient::new(connection).map_volume(message).await.unwrap_err();
         if reason(&status) == Some(Reason::Overloaded) { Ok(tonic::Response::new(status)) } else { Err(status) }

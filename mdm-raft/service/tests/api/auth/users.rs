@@ -24,7 +24,9 @@ const PASSWORD: &str = "correct horse";
 impl Cluster {
     pub(crate) async fn create_user(&self, name: &str, role: UserRole) {
         let created = self.client.write(TIMEOUT, |connection, request| {
-            let (name, password, role) = (name.to_owned(), PASSWORD.to_owned(), role.into());
+            let name = name.to_owned();
+            let password = PASSWORD.to_owned();
+            let role = role.into();
             let request = CreateUserRequest { request: Some(request), name, password, role, ..Default::default() };
             async move { UsersClient::new(connection).create_user(request).await }
         });
@@ -144,7 +146,8 @@ async fn a_login_is_refreshed_ended_and_opened_by_a_code_once() {
         async move { UsersClient::new(connection).refresh(RefreshRequest { refresh_token }).await }
     });
     let refreshed = refreshed.await.unwrap();
-    let (old, new) = (cluster.with_token(&login.access_token).await, cluster.with_token(&refreshed.access_token).await);
+    let old = cluster.with_token(&login.access_token).await;
+    let new = cluster.with_token(&refreshed.access_token).await;
     assert_eq!(reason(list(&old).await), Some(Reason::NotLoggedIn));
     list(&new).await.unwrap();
 
@@ -169,7 +172,8 @@ async fn failed_logins_are_throttled_and_a_password_change_needs_the_old_one() {
     cluster.create_user("mona", UserRole::Monitor).await;
     let mona = cluster.with_token(&cluster.login_as("mona").await.access_token).await;
     let change = |name: &str, old: &str| {
-        let (name, old_password) = (name.to_owned(), old.to_owned());
+        let name = name.to_owned();
+        let old_password = old.to_owned();
         let request =
             ChangeUserRequest { name, old_password, password: Some("new password".into()), ..Default::default() };
         mona.write(TIMEOUT, move |connection, id| {

@@ -22,7 +22,8 @@ async fn three_servers(members: u64) -> (Cluster, [FakeSds; 3]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
     let (cluster, [one, two, _three]) = three_servers(3).await;
-    let (dead, stamp) = (one.id, *two.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap());
+    let dead = one.id;
+    let stamp = *two.stamp.clone().wait_for(|stamp| stamp.0 > 0).await.unwrap();
     // Longer than the wait for the map, so that only the refused port can explain the verdict.
     cluster.set("liveness.silence_ms", 60_000).await;
     // The leader probes a port only after a heartbeat stream has ended.
@@ -50,7 +51,8 @@ async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
         in_sync,
         ..Default::default()
     };
-    let (process_id, sds_id) = (two.process.clone(), two.id);
+    let process_id = two.process.clone();
+    let sds_id = two.id;
     let message =
         ReconfigureRequest { request: None, sds_id, process_id, proposals: vec![proposal], links: Vec::new() };
     let reply = cluster.client.read(TIMEOUT, |connection| {
@@ -59,7 +61,8 @@ async fn a_dead_process_is_proven_dead_and_rejoins_as_a_new_incarnation() {
     });
     let results = reply.await.unwrap().results;
     assert!(results[0].accepted, "{}", results[0].why);
-    let (id, epoch) = (pg.pg, pg.epoch);
+    let id = pg.pg;
+    let epoch = pg.epoch;
     two.wait_for_map(|map| map.pgs[&id].in_sync.len() == 2 && map.pgs[&id].epoch > epoch).await;
     cluster.stop().await;
 }

@@ -164,7 +164,9 @@ async fn a_leader_whose_clock_differs_from_all_others_names_itself() {
     let cluster = Cluster::start(1).await;
     let mut reports = Vec::new();
     for name in ["a", "b", "c"] {
-        let (id, kind, process_id) = (cluster.create_sdc(name).await, ComponentKind::Sdc.into(), vec![1; 16]);
+        let id = cluster.create_sdc(name).await;
+        let kind = ComponentKind::Sdc.into();
+        let process_id = vec![1; 16];
         let register = RegisterRequest { kind, name: name.into(), process_id: vec![1; 16], ..Default::default() };
         cluster.client.call(TIMEOUT, rpc::Discovery::register, &register).await.unwrap();
         reports.push(HealthReport { kind, id, process_id, ..HealthReport::default() });
@@ -204,14 +206,16 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
     changed.await.unwrap();
     cluster.create_sdc("c").await;
     register(&cluster).await;
-    let (stuck, current) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let stuck = FakeSds::create(&cluster, 1).await;
+    let current = FakeSds::create(&cluster, 2).await;
     stuck.behavior.send_modify(|behavior| behavior.stuck = true);
     cluster.create_pool("p", 8).await;
     let report_until = async |map_revision: u64, expected: &[&str]| {
         let waited = async {
             loop {
                 let sent = cluster.client.read(TIMEOUT, |connection| async move {
-                    let (kind, map_revision) = (ComponentKind::Sdc.into(), Some(map_revision));
+                    let kind = ComponentKind::Sdc.into();
+                    let map_revision = Some(map_revision);
                     let report =
                         HealthReport { kind, id: 1, process_id: vec![1; 16], map_revision, ..Default::default() };
                     LivenessClient::new(connection).report(report).await
@@ -219,7 +223,8 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
                 sent.await.unwrap();
                 // A silent server would turn stale when the lag is found, and that finding alone makes it `degraded`.
                 for sds in [&stuck, &current] {
-                    let (kind, process_id) = (ComponentKind::Sds.into(), sds.process.clone());
+                    let kind = ComponentKind::Sds.into();
+                    let process_id = sds.process.clone();
                     let report = HealthReport { kind, id: sds.id, process_id, ..HealthReport::default() };
                     cluster.client.call(TIMEOUT, rpc::Liveness::report, &report).await.unwrap();
                 }
@@ -247,7 +252,8 @@ async fn a_client_and_a_server_whose_maps_lag_are_named_until_they_catch_up() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_catalog_that_cannot_be_written_is_a_warning_while_its_own_server_reports_it() {
     let cluster = Cluster::start(1).await;
-    let (sds, _other) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let sds = FakeSds::create(&cluster, 1).await;
+    let _other = FakeSds::create(&cluster, 2).await;
     for (devices, expected) in [(&[1, 2][..], &["warning: device 1"][..]), (&[], &[])] {
         let catalogs = devices.iter().map(|id| CatalogFailure { device_id: *id, why: "no room".into() }).collect();
         let report = HealthReport {
@@ -273,7 +279,8 @@ async fn a_stalled_pg_is_critical_while_its_primary_reports_it() {
     let cluster = Cluster::start(1).await;
     cluster.postpone_balancing().await;
     cluster.create_pool("p", 2).await;
-    let (sds, _other) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let sds = FakeSds::create(&cluster, 1).await;
+    let _other = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", 1 << 30).await.unwrap();
     let map = sds.wait_for_map(|map| map.volume_named("v").is_some()).await;
     let own = map.pgs.values().find(|pg| pg.primary == Some(DeviceId(1))).unwrap().pg;

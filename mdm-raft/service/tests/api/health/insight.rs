@@ -47,7 +47,8 @@ async fn set(cluster: &Cluster, key: &str, value: u64) -> Result<SettingsReply, 
 async fn events_explanations_limits_and_settings_can_be_queried() {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
-    let (_one, _two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let _one = FakeSds::create(&cluster, 1).await;
+    let _two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
 
     let [created] = events(&cluster, "volume v", "").await.try_into().unwrap();

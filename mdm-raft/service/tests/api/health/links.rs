@@ -13,7 +13,8 @@ use crate::testing::{
 };
 
 pub(crate) fn link_down(to: u32) -> LinkReport {
-    let (kind, state) = (ComponentKind::Sds.into(), LinkState::Down.into());
+    let kind = ComponentKind::Sds.into();
+    let state = LinkState::Down.into();
     LinkReport { kind, id: to.into(), state, for_ms: 60_000, troubled: true, probes: 4, lost: 4, ..Default::default() }
 }
 
@@ -62,15 +63,19 @@ async fn an_eviction_over_a_bad_link_is_deferred_and_the_others_of_its_batch_are
     let evict = |pg: &PgConfig| {
         let own = pg.primary_member().filter(|primary| primary.sds.get() == one.id)?;
         let other = pg.in_sync.iter().find(|member| **member != own)?;
-        let (in_sync, unheard_device_id) = (vec![own.into()], other.device.get());
-        let (pg, expected_epoch) = (Some(pg.pg.into()), pg.epoch.get());
+        let in_sync = vec![own.into()];
+        let unheard_device_id = other.device.get();
+        let expected_epoch = pg.epoch.get();
+        let pg = Some(pg.pg.into());
         Some((other.sds.get(), PgProposal { pg, expected_epoch, in_sync, unheard_device_id, ..Default::default() }))
     };
     let (targets, mut proposals): (Vec<_>, Vec<_>) = map.pgs.values().filter_map(|pg| evict(pg)).unzip();
     assert!(targets.contains(&two.id) && targets.contains(&three.id), "{targets:?}");
     // A replica that cannot apply a write is no matter of links.
     proposals.iter_mut().zip(&targets).filter(|(_, to)| **to == three.id).for_each(|(it, _)| it.unheard_device_id = 0);
-    let (sds_id, process_id, links) = (one.id, one.process.clone(), vec![link_down(two.id)]);
+    let sds_id = one.id;
+    let process_id = one.process.clone();
+    let links = vec![link_down(two.id)];
     let request = ReconfigureRequest { request: None, sds_id, process_id, proposals: proposals.clone(), links };
     let results = cluster.client.call(TIMEOUT, rpc::Placement::reconfigure, &request).await.unwrap().results;
     let decided: Vec<_> = results.iter().map(|it| (it.current.as_ref().unwrap().id, it.accepted)).collect();

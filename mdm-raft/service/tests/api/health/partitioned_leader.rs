@@ -41,7 +41,8 @@ fn member(cluster: &Cluster, at: usize) -> (Endpoint, FaultInjector) {
 
 /// Asserts that the server keeps receiving the cluster clock in the leader's heartbeat replies for `time`.
 async fn expect_stamps_for(sds: &FakeSds, time: Duration) {
-    let (deadline, mut stamp) = (Instant::now() + time, sds.stamp.clone());
+    let deadline = Instant::now() + time;
+    let mut stamp = sds.stamp.clone();
     while Instant::now() < deadline {
         tokio::time::timeout(Duration::from_secs(20), stamp.changed()).await.expect("heartbeats are answered").unwrap();
     }

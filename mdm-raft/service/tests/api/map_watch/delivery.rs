@@ -107,7 +107,8 @@ async fn all_watchers_get_the_same_updates_once_and_in_order_across_leader_chang
     let budget = Arc::new(tokio::sync::Semaphore::new(0));
     let writers: Vec<_> = (0..3)
         .map(|writer| {
-            let (cluster, budget) = (Arc::clone(&cluster), Arc::clone(&budget));
+            let cluster = Arc::clone(&cluster);
+            let budget = Arc::clone(&budget);
             tokio::spawn(async move {
                 let mut created = Vec::new();
                 for n in 0.. {
@@ -330,7 +331,8 @@ async fn what_a_change_costs_with_two_thousand_watchers() {
     for _ in 0..WATCHERS / 64 {
         let channel = api.channel(&TlsContext::plaintext());
         for _ in 0..64 {
-            let (seen, channel) = (Arc::clone(&seen), channel.clone());
+            let seen = Arc::clone(&seen);
+            let channel = channel.clone();
             clients.spawn(async move {
                 let mut stream = MapClient::new(channel).watch(WatchRequest::default()).await.unwrap().into_inner();
                 while let Some(reply) = stream.message().await.unwrap() {
@@ -351,12 +353,14 @@ async fn what_a_change_costs_with_two_thousand_watchers() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     let per_second = (cpu_ms("clients", false) - idle.0) * 1_000 / u64::try_from(idle.1.elapsed().as_millis()).unwrap();
     println!("idle: {per_second} ms of server CPU a second");
-    let (before, began) = (cpu_ms("clients", false), Instant::now());
+    let before = cpu_ms("clients", false);
+    let began = Instant::now();
     for n in 0..CHANGES {
         cluster.create_domain(&format!("d{n}")).await.unwrap();
         tokio::time::timeout(LONG, until(WATCHERS * (n + 2))).await.unwrap();
     }
-    let (cpu, elapsed) = (cpu_ms("clients", false) - before, began.elapsed());
+    let cpu = cpu_ms("clients", false) - before;
+    let elapsed = began.elapsed();
     println!("{CHANGES} changes to all in {} ms; {} ms of server CPU each", elapsed.as_millis(), cpu / CHANGES);
     clients.shutdown_background();
     cluster.stop().await;

@@ -24,7 +24,8 @@ async fn rebuilds(cluster: &Cluster, pool: &str) -> Result<Vec<RebuildRow>, MdmE
 async fn a_rebuild_starts_when_a_server_goes_down_and_reports_what_it_waits_for() {
     let cluster = Cluster::start(3).await;
     cluster.create_pool("p", 8).await;
-    let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     cluster.create_volume("v", GIB).await.unwrap();
     assert!(rebuilds(&cluster, "").await.unwrap().is_empty());
     assert_eq!(rebuilds(&cluster, "q").await.unwrap_err().reason(), Some(Reason::NotFound));

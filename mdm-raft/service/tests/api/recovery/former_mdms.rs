@@ -37,7 +37,8 @@ async fn a_cluster_restored_at_another_address_stops_the_former_mdms_once_a_serv
     let old = Cluster::start(3).await;
     FakeSds::create(&old, 1).await.kill();
     let dir = tempfile::tempdir().unwrap();
-    let (path, former) = (dir.path().join("backup"), old.client.members());
+    let path = dir.path().join("backup");
+    let former = old.client.members();
     back_up(&old, &path).await;
     // One former MDM is in the restored MDM's configuration, and its peers may know only from it.
     let mut restored = old.joining_member(7, former[..1].to_vec());

@@ -155,7 +155,9 @@ async fn server_reports_override_the_backup_after_a_restore() {
 
     // Only a server knows whether this backup was restored before, and which ids and counts clients then used.
     let returning = client.read(TIMEOUT, |connection| async move {
-        let (kind, name, process_id) = (ComponentKind::Sdc.into(), "old".into(), vec![8; 16]);
+        let kind = ComponentKind::Sdc.into();
+        let name = "old".into();
+        let process_id = vec![8; 16];
         let register = RegisterRequest { kind, name, process_id, cluster_generation: 1, ..Default::default() };
         DiscoveryClient::new(connection).register(register).await
     });

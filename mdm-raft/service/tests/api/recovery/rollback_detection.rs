@@ -100,7 +100,8 @@ async fn callers_with_newer_history_reject_rolled_back_mdms_until_the_files_are_
 
     cluster.create_domain("newer").await.unwrap();
     let newest = cluster.status().await.revision;
-    let (following, client) = (Shutdown::new(), server(&cluster, dir.path()));
+    let following = Shutdown::new();
+    let client = server(&cluster, dir.path());
     let watcher = map::watch(client, ComponentKind::Sds, 1, following.clone());
     wait_for_persisted_revision(dir.path(), newest).await;
     following.cancel();
@@ -161,7 +162,8 @@ async fn rolled_back_mdms_serve_no_server_at_any_point_of_startup() {
         copy_running(&member.file.data_dir, &member.file.data_dir.with_extension("old"));
     }
     cluster.create_domain("newer").await.unwrap();
-    let (following, client) = (Shutdown::new(), server(&cluster, dir.path()));
+    let following = Shutdown::new();
+    let client = server(&cluster, dir.path());
     let watcher = map::watch(client, ComponentKind::Sds, 1, following.clone());
     wait_for_persisted_revision(dir.path(), cluster.status().await.revision).await;
     following.cancel();
@@ -226,7 +228,8 @@ async fn a_rolled_back_member_elects_no_leader_that_lacks_committed_entries() {
     members[2].stop().await;
 
     cluster.create_domain("newer").await.unwrap();
-    let (following, server) = (Shutdown::new(), server(&cluster, dir.path()));
+    let following = Shutdown::new();
+    let server = server(&cluster, dir.path());
     let watcher = map::watch(server, ComponentKind::Sds, sds.id, following.clone());
     wait_for_persisted_revision(dir.path(), cluster.status().await.revision).await;
     members[0].stop().await;
@@ -259,7 +262,8 @@ async fn a_rolled_back_member_elects_no_leader_that_lacks_committed_entries() {
 async fn a_rolled_back_follower_catches_up_from_the_same_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.status().await.leader;
-    let (mut back, mut off) = (cluster.take_member(leader % 3 + 1), cluster.take_member((leader + 1) % 3 + 1));
+    let mut back = cluster.take_member(leader % 3 + 1);
+    let mut off = cluster.take_member((leader + 1) % 3 + 1);
     back.stop().await;
     copy(&back.file.data_dir, &back.file.data_dir.with_extension("old"));
     back.start();

@@ -105,7 +105,8 @@ fn name(name: &str) -> DeleteRequest {
 async fn populated_cluster() -> (Cluster, FakeSds, FakeSds) {
     let cluster = Cluster::start(1).await;
     cluster.create_pool("p", 8).await;
-    let (one, two) = (FakeSds::create(&cluster, 1).await, FakeSds::create(&cluster, 2).await);
+    let one = FakeSds::create(&cluster, 1).await;
+    let two = FakeSds::create(&cluster, 2).await;
     one.wait_for_map(|map| map.pgs.len() == 8 && map.pgs.values().all(|pg| pg.in_sync.len() == 2)).await;
     cluster.create_sdc("c").await;
     cluster.create_volume("v", GIB).await.unwrap();

@@ -19,7 +19,8 @@ macro_rules! dry {
     ($cluster:expr, $client:ident . $method:ident ($request:expr)) => {{
         let request = $request;
         let call = $cluster.client.read(TIMEOUT, |connection| {
-            let (mut client, request) = ($client::with_origin(connection, Uri::from_static(PREFIX)), request.clone());
+            let mut client = $client::with_origin(connection, Uri::from_static(PREFIX));
+            let request = request.clone();
             async move { client.$method(request).await }
         });
         call.await.map(drop)

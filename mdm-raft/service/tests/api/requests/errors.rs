@@ -181,7 +181,9 @@ async fn an_sds_verifies_what_an_sdc_was_issued() {
     cluster.map_volume("payroll", "c").await;
     for (encrypts, tokens) in [(false, 1), (true, 2)] {
         let issued = cluster.client.write(TIMEOUT, |connection, request| {
-            let (request, process_id, volume_ids) = (Some(request), vec![5; 16], volume_ids.clone());
+            let request = Some(request);
+            let process_id = vec![5; 16];
+            let volume_ids = volume_ids.clone();
             let message = IssueTokensRequest { request, sdc_id, process_id, volume_ids, plans: Vec::new(), encrypts };
             async move { TokensClient::new(connection).issue(message).await }
         });

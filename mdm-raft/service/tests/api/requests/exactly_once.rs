@@ -55,7 +55,8 @@ struct Client {
 
 impl Client {
     fn step(&self, to: u64) -> RenameRequest {
-        let (name, sequence) = (self.name, to);
+        let name = self.name;
+        let sequence = to;
         RenameRequest {
             request: Some(RequestId { client_id: self.session, sequence, low_water: sequence }),
             name: format!("c{name}-{}", to - 1),
@@ -130,7 +131,8 @@ async fn volumes(cluster: &Cluster) -> Vec<Volume> {
 
 /// Returns the new name of every rename in the audit log.
 async fn renames(cluster: &Cluster) -> Vec<String> {
-    let (mut after, mut names) = (0, Vec::new());
+    let mut after = 0;
+    let mut names = Vec::new();
     loop {
         let request = ListEventsRequest { after_revision: after, limit: 4_096, ..Default::default() };
         let listed = cluster.client.read(TIMEOUT, |connection| {
@@ -312,7 +314,9 @@ async fn a_retried_registration_gets_its_first_outcome_although_an_mdm_has_stopp
     let request = Some(RequestId { client_id: open_session(&cluster, "c".into()).await, sequence: 1, low_water: 1 });
     let register = || async {
         let call = cluster.client.read(TIMEOUT, |connection| async move {
-            let (kind, name, process_id) = (ComponentKind::Mgmt.into(), "console".into(), vec![1; 16]);
+            let kind = ComponentKind::Mgmt.into();
+            let name = "console".into();
+            let process_id = vec![1; 16];
             let message =
                 RegisterRequest { request, kind, name, process_id, follows_layers: true, ..Default::default() };
             DiscoveryClient::new(connection).register(message).await

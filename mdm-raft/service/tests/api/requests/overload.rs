@@ -47,11 +47,15 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
     let before = cluster.status().await;
     let leader = cluster.ports()[usize::try_from(before.leader).unwrap() - 1][0];
     let stop = Arc::new(AtomicBool::new(false));
-    let (done, refused) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
+    let done = Arc::new(AtomicU64::new(0));
+    let refused = Arc::new(AtomicU64::new(0));
     let channel = pflex_common::net::Endpoint::new("127.0.0.1", leader.port()).channel(&TlsContext::plaintext());
     let flood: Vec<_> = (0..64)
         .map(|_| {
-            let (stop, done, refused, channel) = (stop.clone(), done.clone(), refused.clone(), channel.clone());
+            let stop = stop.clone();
+            let done = done.clone();
+            let refused = refused.clone();
+            let channel = channel.clone();
             tokio::spawn(async move {
                 let mut sessions = SessionsClient::new(channel);
                 while !stop.load(Ordering::Relaxed) {
@@ -75,7 +79,8 @@ async fn a_flood_gets_retry_delays_and_does_not_disturb_raft() {
     for client in flood {
         client.await.unwrap();
     }
-    let (done, refused) = (done.load(Ordering::Relaxed), refused.load(Ordering::Relaxed));
+    let done = done.load(Ordering::Relaxed);
+    let refused = refused.load(Ordering::Relaxed);
     println!("{done} admitted, {refused} refused");
     assert!(done > 0 && refused > 0);
     let after = cluster.status().await;

@@ -14,7 +14,8 @@ async fn a_follower_relays_only_if_asked_and_the_caller_keeps_its_role() {
     let cluster = Cluster::start(3).await;
     cluster.create_user("mona", UserRole::Monitor).await;
     let token: Bearer = cluster.login_as("mona").await.access_token.parse().unwrap();
-    let (apis, leader) = (cluster.client.members(), cluster.client.leader_guess().0);
+    let apis = cluster.client.members();
+    let leader = cluster.client.leader_guess().0;
     let follower = apis.iter().find(|api| **api != leader).unwrap().channel(&TlsContext::plaintext());
     // All are named, so that an election changes nothing.
     let all = apis.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -33,9 +34,10 @@ async fn a_follower_relays_only_if_asked_and_the_caller_keeps_its_role() {
     };
     assert_eq!(create("a", &[]).await, Err(Some(Reason::NotLeader)));
     assert_eq!(create("a", &[(UNREACHABLE, "192.0.2.1:8001")]).await, Err(Some(Reason::NotLeader)));
-    let (header, claim) = (token.header(), "127.0.0.1:1 127.0.0.1:2 true");
-    let (as_owner, as_monitor) =
-        ([(UNREACHABLE, &*all)], [(UNREACHABLE, &*all), ("authorization", &header), (RELAYED_FOR, claim)]);
+    let header = token.header();
+    let claim = "127.0.0.1:1 127.0.0.1:2 true";
+    let as_owner = [(UNREACHABLE, &*all)];
+    let as_monitor = [(UNREACHABLE, &*all), ("authorization", &header), (RELAYED_FOR, claim)];
     assert_eq!(relayed("a", &as_owner[..]).await, Ok(true));
     assert_eq!(relayed("a", &as_owner[..]).await, Err(Some(Reason::AlreadyExists)));
     assert_eq!(relayed("b", &as_monitor[..]).await, Err(Some(Reason::NotAllowed)));

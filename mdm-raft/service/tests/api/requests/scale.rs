@@ -45,7 +45,8 @@ async fn calls_about_one_object_do_not_scan_the_others() {
     for name in (0..VOLUMES).map(|n| format!("v{n}")) {
         cluster.create_volume(&name, 1 << 20).await.unwrap();
         cluster.map_volume(&name, "busy").await;
-        let (kind, labels) = (EntityKind::Volume.into(), [("team".to_owned(), name.clone())].into());
+        let kind = EntityKind::Volume.into();
+        let labels = [("team".to_owned(), name.clone())].into();
         let label = pb::SetLabelsRequest { request: None, kind, name, labels };
         write!(PropertiesClient.set_labels(label.clone()));
     }

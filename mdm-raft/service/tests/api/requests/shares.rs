@@ -70,8 +70,8 @@ async fn named(cluster: &Cluster) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_gets_its_share_of_the_sessions_and_can_be_deleted() {
     let cluster = Cluster::start_with_limits(1, Limits { shared_rows: 64, ..Limits::default() }).await;
-    let (monitor, admin) =
-        (with_key(&cluster, "dashboard", UserRole::Monitor).await, with_key(&cluster, "root", UserRole::Admin).await);
+    let monitor = with_key(&cluster, "dashboard", UserRole::Monitor).await;
+    let admin = with_key(&cluster, "root", UserRole::Admin).await;
     assert_eq!(open_all(&monitor).await, 16);
     assert_eq!(named(&cluster).await, ["warning key dashboard"]);
     assert_eq!(cluster.status().await.health, "degraded");

@@ -34,7 +34,8 @@ async fn a_retry_is_answered_when_its_first_attempt_commits() {
 async fn a_proposal_waits_as_long_as_the_log_advances() {
     let cluster = Cluster::start(1).await;
     delay_syncs(&cluster, Duration::from_secs(3));
-    let (connection, request) = (cluster.client.leader_guess().1, OpenClientRequest::default());
+    let connection = cluster.client.leader_guess().1;
+    let request = OpenClientRequest::default();
     let mut sessions = pflex_proto::pb::sessions_client::SessionsClient::new(connection);
     let first = cluster.client.call(
         CallTimeouts { attempt: TIMEOUT.deadline, ..TIMEOUT },

@@ -195,7 +195,8 @@ impl FakeSds {
 
     /// Proposes PG configurations to the MDM as their primary; each must be accepted.
     pub(crate) async fn propose(&self, cluster: &Cluster, proposals: Vec<PgProposal>) {
-        let (sds_id, process_id) = (self.id, self.process.clone());
+        let sds_id = self.id;
+        let process_id = self.process.clone();
         let message = ReconfigureRequest { request: None, sds_id, process_id, proposals, links: Vec::new() };
         let reply = cluster.client.read(TIMEOUT, |connection| {
             let message = message.clone();
@@ -237,7 +238,8 @@ impl HeartbeatTask {
 
 /// Sends heartbeats to the current leader until aborted.
 async fn send_heartbeats(task: HeartbeatTask) {
-    let (mut disk_ios, mut disk_us) = (0, 0);
+    let mut disk_ios = 0;
+    let mut disk_us = 0;
     loop {
         let (endpoint, connection) = task.client.leader_guess();
         let (sender, receiver) = tokio::sync::mpsc::channel(1);
@@ -251,7 +253,8 @@ async fn send_heartbeats(task: HeartbeatTask) {
             }
         };
         let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
-        let (mut applied, mut newest_key_id) = (0, 0);
+        let mut applied = 0;
+        let mut newest_key_id = 0;
         loop {
             tokio::select! {
                 reply = replies.message() => match reply {
@@ -276,7 +279,8 @@ async fn send_heartbeats(task: HeartbeatTask) {
                         continue;
                     }
                     if let Some(latency_us) = behavior.disk_latency_us {
-                        (disk_ios, disk_us) = (disk_ios + 100, disk_us + 100 * latency_us);
+                        disk_ios += 100;
+                        disk_us = disk_us + 100 * latency_us;
                     }
                     let device = DeviceBeat {
                         device_id: task.device,

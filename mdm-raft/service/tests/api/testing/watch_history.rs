@@ -124,7 +124,8 @@ pub(crate) fn check(histories: &[History], acknowledged: &[String]) -> Result<()
     // Where two watchers' revision ranges overlap, they must have received identical updates.
     for (n, one) in &all {
         for (m, other) in &all {
-            let (from, to) = (one.first.max(other.first), one.newest.min(other.newest));
+            let from = one.first.max(other.first);
+            let to = one.newest.min(other.newest);
             if from < to && !one.updates.range(from + 1..=to).eq(other.updates.range(from + 1..=to)) {
                 return Err(format!("watchers {n} and {m} received different updates between {from} and {to}"));
             }

@@ -71,7 +71,8 @@ async fn delete_domain(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 }
 
 async fn create_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, domain) = (params.text("name")?, params.raw("domain").trim().to_owned());
+    let name = params.text("name")?;
+    let domain = params.raw("domain").trim().to_owned();
     let request = CreateFaultSetRequest { name: name.clone(), domain, ..Default::default() };
     mdm_write!(caller, Topology.create_fault_set(request))?;
     Ok(Done::new(format!("Fault set {name} was created.")).object(name))

@@ -98,7 +98,8 @@ async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
 }
 
 async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
-    let (caller, new) = (call.caller, new_member(call.params)?);
+    let caller = call.caller;
+    let new = new_member(call.params)?;
     let old = old_member(call).await?;
     let text = format!("MDM {old} was replaced with MDM {}.", new.id);
     let request = &ReplaceNodeRequest { old, new: Some(new) };
@@ -106,7 +107,9 @@ async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
 }
 
 async fn remove(call: Call<'_>) -> Result<Done, ActionError> {
-    let (caller, shrink, id) = (call.caller, call.params.flag("shrink")?, old_member(call).await?);
+    let caller = call.caller;
+    let shrink = call.params.flag("shrink")?;
+    let id = old_member(call).await?;
     let step = || async move { mdm_read!(caller, Cluster.remove_node(RemoveNodeRequest { id, force: false, shrink })) };
     complete(format!("MDM {id} was removed."), step).await
 }

@@ -33,7 +33,8 @@ const AGAIN: Field = field("again", "Type its name", FieldKind::ConfirmName);
 
 /// Renames the object in the field `object` to the field `name`.
 async fn rename(call: Call<'_>, list: List, kind: RenameKind, object: &str) -> Result<Done, ActionError> {
-    let (name, new_name) = (call.params.text(object)?, call.params.text("name")?);
+    let name = call.params.text(object)?;
+    let new_name = call.params.text("name")?;
     let done = Done::new(format!("{name} was renamed to {new_name}."));
     let done = match list.noun() {
         Some(_) => done.go_to(format!("{}/{}", list.path(), percent_encode(&new_name))),

@@ -51,14 +51,16 @@ async fn present(subject: &Subject<'_>, key: &'static str) -> Result<Prefill, Ac
 }
 
 async fn set_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (node, fault_set) = (params.text("node")?, params.raw("fault_set").trim().to_owned());
+    let node = params.text("node")?;
+    let fault_set = params.raw("fault_set").trim().to_owned();
     let place = if fault_set.is_empty() { "no fault set".to_owned() } else { format!("fault set {fault_set}") };
     mdm_write!(caller, Nodes.set_fault_set(SetNodeFaultSetRequest { request: None, node: node.clone(), fault_set }))?;
     Ok(Done::new(format!("Node {node} is in {place}.")))
 }
 
 async fn set_witness(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (node, witness) = (params.text("node")?, params.choice("witness", "yes", "no")?);
+    let node = params.text("node")?;
+    let witness = params.choice("witness", "yes", "no")?;
     mdm_write!(caller, Nodes.set_witness(SetNodeWitnessRequest { request: None, node: node.clone(), witness }))?;
     Ok(Done::new(format!("Node {node} is {} witness.", if witness { "a" } else { "no" })))
 }

@@ -246,7 +246,8 @@ fn create_request(params: &ActionParams) -> Result<CreatePoolRequest, ActionErro
 
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = create_request(params)?;
-    let (name, min_in_sync) = (request.name.clone(), request.min_in_sync);
+    let name = request.name.clone();
+    let min_in_sync = request.min_in_sync;
     let pool = caller.create_pool(request).await?;
     if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
         return Err(ActionError::Precondition(why));
@@ -265,7 +266,8 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn set_compression(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (pool, compression) = (params.text("pool")?, compression(params, "compression")?);
+    let pool = params.text("pool")?;
+    let compression = compression(params, "compression")?;
     let request = SetCompressionRequest { request: None, pool: pool.clone(), compression: compression.into() };
     mdm_write!(caller, Admin.set_compression(request))?;
     Ok(Done::new(match compression {
@@ -277,7 +279,8 @@ async fn set_compression(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
 }
 
 async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (pool, copies) = (params.text("pool")?, params.number::<u32>("copies")?);
+    let pool = params.text("pool")?;
+    let copies = params.number::<u32>("copies")?;
     if copies == 0 {
         return Err(ActionError::field("copies", "must be at least 1"));
     }
@@ -306,7 +309,8 @@ async fn set_min_in_sync(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
 /// Doubles the PG count until it reaches the target. As on the command line, each step waits until every device has
 /// applied the last, so that no server is more than one split behind.
 async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (pool, target) = (params.text("pool")?, pg_count(params, "placement_groups")?);
+    let pool = params.text("pool")?;
+    let target = pg_count(params, "placement_groups")?;
     let deadline = Instant::now() + SPLIT_TIMEOUT;
     loop {
         let row = fetch(caller, &pool).await?;
@@ -405,7 +409,8 @@ mod tests {
     use super::*;
 
     fn request(mut fields: Value) -> Result<CreatePoolRequest, ActionError> {
-        (fields["name"], fields["domain"]) = (json!("ec"), json!("default"));
+        fields["name"] = json!("ec");
+        fields["domain"] = json!("default");
         create_request(&ActionParams::from_json(fields).unwrap())
     }
 

@@ -92,7 +92,9 @@ async fn set(Call { caller, params, .. }: Call<'_>, is_new: bool) -> Result<Done
 }
 
 async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, project, word) = (params.text("name")?, params.raw("project").trim().to_owned(), params.text("kind")?);
+    let name = params.text("name")?;
+    let project = params.raw("project").trim().to_owned();
+    let word = params.text("kind")?;
     let kind =
         [EntityKind::Volume, EntityKind::Sdc, EntityKind::Schedule].into_iter().find(|kind| kind.label() == word);
     let kind = kind.ok_or_else(|| ActionError::field("kind", "must be `volume`, `sdc` or `schedule`"))?.into();

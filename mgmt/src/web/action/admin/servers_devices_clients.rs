@@ -102,7 +102,8 @@ fn looks_drained(subject: &Subject<'_>) -> bool {
 }
 
 fn is_down_in_coded_pool(subject: &Subject<'_>) -> bool {
-    let (own, mut pools) = (subject.cell("pool"), subject.poll.pools.iter().flat_map(|row| &row.pool));
+    let own = subject.cell("pool");
+    let mut pools = subject.poll.pools.iter().flat_map(|row| &row.pool);
     subject.cell("state") == "lost" && pools.any(|pool| pool.name == own && pool.erasure.is_some())
 }
 
@@ -113,7 +114,8 @@ async fn is_drained(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 }
 
 async fn create_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, domain) = (params.text("name")?, params.text("domain")?);
+    let name = params.text("name")?;
+    let domain = params.text("domain")?;
     let fault_set = params.raw("fault_set").trim().to_owned();
     let request = CreateSdsRequest { name: name.clone(), domain, fault_set, ..Default::default() };
     mdm_write!(caller, Admin.create_sds(request))?;
@@ -129,7 +131,8 @@ async fn remove_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 
 /// Offers the pools in the protection domain of the device's server, except the device's own.
 async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
-    let (caller, own) = (&subject.viewer.caller, subject.cell("pool"));
+    let caller = &subject.viewer.caller;
+    let own = subject.cell("pool");
     let server = ListRequest { stale: false, name: subject.cell("server"), brief: false };
     let domain = mdm_read!(caller, Admin.list_sds(server))?.sds.pop().and_then(|row| Some(row.sds?.domain_id));
     let pools = mdm_read!(caller, Admin.list_pools(ListRequest::default()))?.pools;
@@ -139,7 +142,8 @@ async fn other_pools(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 }
 
 async fn assign_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (device_id, pool) = (params.number("device")?, params.text("pool")?);
+    let device_id = params.number("device")?;
+    let pool = params.text("pool")?;
     let request = AssignDeviceRequest { device_id, pool: pool.clone(), ..Default::default() };
     mdm_write!(caller, Topology.assign_device(request))?;
     Ok(Done::new(format!("Device {device_id} was added to pool {pool}.")))

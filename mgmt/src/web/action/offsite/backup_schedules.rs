@@ -91,14 +91,17 @@ async fn shorter_retention(Call { caller, params, .. }: Call<'_>) -> Option<Stri
 
 fn shortened(existing: &[BackupSchedule], params: &ActionParams) -> Option<String> {
     let old = find(existing, params.raw("schedule").trim(), params.raw("target").trim())?;
-    let (before, after) = (rules(Some(old)), new_rules(Some(old), params).ok()?);
+    let before = rules(Some(old));
+    let after = new_rules(Some(old), params).ok()?;
     before.iter().zip(after).any(|(before, after)| after < *before).then(|| {
         format!("the shorter retention deletes older backups of schedule {} from target {}", old.schedule, old.target)
     })
 }
 
 async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (schedule, target, existing) = (params.text("schedule")?, trimmed(params, "target"), list(caller).await?);
+    let schedule = params.text("schedule")?;
+    let target = trimmed(params, "target");
+    let existing = list(caller).await?;
     let old = find(&existing, &schedule, &target);
     let [last, daily, weekly, monthly] = new_rules(old, params)?;
     let every_minutes = params.optional("every", interval_minutes)?.or(old.map(|old| old.every_minutes)).unwrap_or(0);
@@ -110,7 +113,8 @@ async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
 }
 
 async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (schedule, target) = (params.text("schedule")?, trimmed(params, "target"));
+    let schedule = params.text("schedule")?;
+    let target = trimmed(params, "target");
     let done = Done::new(format!("Schedule {schedule} no longer backs up to the target. Its backups are kept."));
     mdm_write!(caller, Backups.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))?;
     Ok(done)

@@ -132,7 +132,8 @@ fn present(target: BackupTarget) -> Prefill {
 }
 
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, url) = (params.text("name")?, params.text("url")?);
+    let name = params.text("name")?;
+    let url = params.text("url")?;
     let url = if url.starts_with('/') { format!("file://{url}") } else { url };
     let request = request(&name, BackupLocation { url, ..Default::default() }, params)?;
     let request = SetBackupTargetRequest { must_be_new: true, ..request };

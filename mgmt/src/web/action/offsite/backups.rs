@@ -110,7 +110,8 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
     if sources.is_empty() {
         return Err(ActionError::missing(field));
     }
-    let (target, full) = (trimmed(params, "target"), params.flag("full")?);
+    let target = trimmed(params, "target");
+    let full = params.flag("full")?;
     let request = CreateBackupRequest { target, sources, full, ..Default::default() };
     started(mdm_write!(with_worker_timeout(caller), Backups.create(request)), "creates")
 }
@@ -123,7 +124,8 @@ async fn create_metadata(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
 async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let BackupReference { target, backup, .. } = reference(params)?;
     let names = pairs(params, "names").map(|(old, new)| if new.is_empty() { (old.clone(), old) } else { (old, new) });
-    let (salvage, in_place) = (params.flag("salvage")?, params.flag("in_place")?);
+    let salvage = params.flag("salvage")?;
+    let in_place = params.flag("in_place")?;
     // The form always has a pool.
     let pool = if in_place { String::new() } else { trimmed(params, "pool") };
     let request =

@@ -151,7 +151,8 @@ async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
 }
 
 async fn demote(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, discard_changes) = (confirmed(params)?.name, params.flag("discard_changes")?);
+    let name = confirmed(params)?.name;
+    let discard_changes = params.flag("discard_changes")?;
     let request = DemoteRequest { request: None, name: name.clone(), discard_changes };
     let reply = mdm_write!(with_worker_timeout(caller), Replications.demote(request)).map_err(|error| {
         if error.refusal_cause() != ErrorCause::Diverged {

@@ -81,7 +81,8 @@ async fn invite(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 }
 
 async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let (name, token) = (params.text("name")?, trimmed(params, "token"));
+    let name = params.text("name")?;
+    let token = trimmed(params, "token");
     if token.is_empty() {
         return Err(ActionError::missing("token"));
     }

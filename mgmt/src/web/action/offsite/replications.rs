@@ -94,12 +94,14 @@ fn defaults(subject: &Subject<'_>) -> Prefill {
 
 async fn present(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
     let shown = |key, format: fn(u64) -> String| subject.cell(key).parse().map(format).unwrap_or_default();
-    let (rpo, bandwidth) = (shown("rpo_ms", exact_duration), shown("bandwidth_limit", exact_size));
+    let rpo = shown("rpo_ms", exact_duration);
+    let bandwidth = shown("bandwidth_limit", exact_size);
     Ok(Prefill::default().value("rpo", rpo).value("bandwidth", bandwidth))
 }
 
 async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Done, ActionError> {
-    let (name, volumes) = (params.text("name")?, volumes(params, field));
+    let name = params.text("name")?;
+    let volumes = volumes(params, field);
     if volumes.is_empty() {
         return Err(ActionError::missing(field));
     }

@@ -198,7 +198,8 @@ rows! {
     }
 
     PROJECT_COLUMNS, fn project_row(row: ProjectRow) {
-        let (project, limit) = (row.project.unwrap_or_default(), |value: u64| Some(value).filter(|value| *value > 0));
+        let project = row.project.unwrap_or_default();
+        let limit = |value: u64| Some(value).filter(|value| *value > 0);
         "name", "Name": TEXT = project.name,
         "provisioned_bytes", "Provisioned": INTEGER = Integer::Bytes(row.provisioned_bytes),
         "quota_bytes", "Quota": IF_KNOWN = limit(project.quota_bytes).map(Integer::Bytes),

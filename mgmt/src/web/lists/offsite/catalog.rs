@@ -188,7 +188,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_listings_of_an_idle_project_and_of_a_deleted_target_are_forgotten() {
-        let (catalog, targets) = (Catalog::default(), [BackupTarget::default()]);
+        let catalog = Catalog::default();
+        let targets = [BackupTarget::default()];
         for project in ["", "shop"] {
             catalog.get((&targets[0], project), 1, API_WAIT, ready(holding(1))).await;
         }
@@ -201,7 +202,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_target_is_read_again_only_after_a_job_and_a_slow_one_shows_its_last_listing() {
-        let (catalog, target) = (Catalog::default(), BackupTarget::default());
+        let catalog = Catalog::default();
+        let target = BackupTarget::default();
         let summary = |listing: Listing| (listing.backups.len(), listing.problem.unwrap_or_default());
         for (last_job_ms, in_target, shown) in [(1, 1, 1), (1, 2, 1), (2, 2, 2)] {
             let listing = catalog.get((&target, ""), last_job_ms, API_WAIT, ready(holding(in_target))).await;

@@ -48,9 +48,13 @@ pub(super) struct ValueAxis {
 impl ValueAxis {
     pub(super) fn new(unit: Unit, peak: f64) -> Self {
         let (ratio, suffixes, least) = unit.multiples();
-        let (mut peak, mut scale, mut multiple) = (peak.max(least), 1.0, 0);
+        let mut peak = peak.max(least);
+        let mut scale = 1.0;
+        let mut multiple = 0;
         while peak >= ratio && multiple + 1 < suffixes.len() {
-            (peak, scale, multiple) = (peak / ratio, scale * ratio, multiple + 1);
+            peak /= ratio;
+            scale *= ratio;
+            multiple += 1;
         }
         let power = 10_f64.powf((peak / MAX_INTERVALS).log10().floor());
         let step =

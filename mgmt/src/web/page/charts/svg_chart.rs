@@ -73,7 +73,8 @@ impl Chart {
         let axis = ValueAxis::new(self.unit, peak.unwrap_or(0.0));
         let y = |value: f64| 100.0 - value * 100.0 / axis.top;
         let position = |(at_s, value): &(u64, f64)| (timeline.x(*at_s), y(*value));
-        let (period_s, step_s) = (&timeline.period_s, timeline.step_s);
+        let period_s = &timeline.period_s;
+        let step_s = timeline.step_s;
         let ticks_s = (period_s.start.next_multiple_of(step_s)..period_s.end).step_by(step_s as usize);
         let note = self.note(timeline, peak);
         let summary = note.map_or_else(|| format!("peak {}", self.value(peak)), str::to_owned);

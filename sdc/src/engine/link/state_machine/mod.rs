@@ -226,7 +226,8 @@ impl LinkState {
             return self.abandon(volume, &AttemptError::Refused(refusal));
         }
         debug!(%volume, why = refusal.why, "the device does not accept the renewed IO token yet");
-        (session.opening, session.renew_after) = (None, Some(now + RENEWAL_RETRY_DELAY));
+        session.opening = None;
+        session.renew_after = Some(now + RENEWAL_RETRY_DELAY);
         for submission in std::mem::take(&mut session.waiting) {
             self.send(submission, now);
         }
@@ -259,7 +260,8 @@ impl LinkState {
         let request_id = self.next_request_id;
         self.next_request_id += 1;
         self.scratch.clear();
-        let (key, operation_token) = (&opened.key, &request.operation_token);
+        let key = &opened.key;
+        let operation_token = &request.operation_token;
         let trace = submission.trace.filter(|_| self.supports_traces).map(Context::to_bytes);
         let from = (request_id, trace);
         match &request.operation {
@@ -365,7 +367,8 @@ impl LinkState {
             if input.len() < frame_len {
                 return Ok(frame_len);
             }
-            let (frame, payload_at) = (input.split_to(frame_len).freeze(), HEADER_SIZE + header.body_len as usize);
+            let frame = input.split_to(frame_len).freeze();
+            let payload_at = HEADER_SIZE + header.body_len as usize;
             self.handle_frame(&header, &frame[HEADER_SIZE..payload_at], frame.slice(payload_at..), now)?;
         }
     }

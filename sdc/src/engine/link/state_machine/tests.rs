@@ -57,8 +57,11 @@ fn answer_oldest(link: &mut LinkState) -> u64 {
 
 fn set_token(auth: &VolumeAuth, issued_s: u64, rights: Rights) {
     let (cluster, key, id, sdc, process, from, to, volume_epoch) = Default::default();
-    let (issued, expires) = (LogTime(issued_s * 1000), LogTime((issued_s + 60) * 1000));
-    let (volume, mode, plan) = (auth.volume(), TokenMode::Lease, None);
+    let issued = LogTime(issued_s * 1000);
+    let expires = LogTime((issued_s + 60) * 1000);
+    let volume = auth.volume();
+    let mode = TokenMode::Lease;
+    let plan = None;
     let token =
         Token { cluster, key, id, sdc, process, volume, rights, from, to, volume_epoch, issued, expires, mode, plan };
     auth.set_token(token.to_bytes(), TokenKey::from_bytes(Default::default()));

@@ -162,7 +162,8 @@ fn open(
     let session = message.renews.unwrap_or(SessionId(shared.sessions as u32));
     let sequence = sessions.get(&session).map_or(0, |session| session.sequence);
     let key = key.session_key(&nonce, &message.generation, device);
-    let (volume, generation) = (message.volume, message.generation);
+    let volume = message.volume;
+    let generation = message.generation;
     sessions.insert(session, Session { volume, token: token.id, generation, key, sequence });
     Ok(SessionOpened { session, nonce, log_time: LogTime(0) })
 }
@@ -190,7 +191,8 @@ fn io(
     assert!(io.session_sequence > session.sequence, "sequences rise");
     assert!(io.volume == session.volume && io.range_is_valid());
     session.sequence = io.session_sequence;
-    let (generation, token) = (session.generation, session.token);
+    let generation = session.generation;
+    let token = session.token;
     // An allocation request has the same body as a read.
     let is_allocation = frame.header.kind == FrameKind::Allocation;
     if let Some(write) = &write {
@@ -224,11 +226,14 @@ fn io(
         let _ = answers.send(Answer::new(FrameKind::Refusal, id, &refusal(RefusalCode::NoSpace, None), Bytes::new()));
         return true;
     }
-    let (held, mute) = (locked.chance(faults.hold), locked.chance(faults.mute));
+    let held = locked.chance(faults.hold);
+    let mute = locked.chance(faults.mute);
     if held || mute {
         let pause = Duration::from_millis(locked.random.random_range(0..40));
         drop(locked);
-        let (shared, answers, payload) = (Arc::clone(shared), answers.clone(), frame.payload.clone());
+        let shared = Arc::clone(shared);
+        let answers = answers.clone();
+        let payload = frame.payload.clone();
         tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let mut locked = shared.lock().unwrap();

@@ -41,7 +41,8 @@ impl World {
                 node.full &= !fails;
                 let volatility = node.pgs[&pg].config().map(|config| config.volatility).unwrap_or_default();
                 let store = node.stores.get_mut(&pg).expect("a replica has a store");
-                let (stack, tree) = (super::store::affected_chunk(&effect), self.volumes.as_ref().map(Volumes::tree));
+                let stack = super::store::affected_chunk(&effect);
+                let tree = self.volumes.as_ref().map(Volumes::tree);
                 let named = stack.filter(|_| self.coded.is_some()).map(|chunk| (chunk, store.applied.stripes(chunk)));
                 let failed = store.change(ticket, effect, volatility, fails);
                 if let Some(chunk) = stack {

@@ -35,7 +35,8 @@ impl World {
         pg: PgId,
         effect: Effect<Data>,
     ) -> Result<Option<Effect<Data>>, String> {
-        let (has_grants, is_short) = (self.grants.is_some(), self.is_short(device));
+        let has_grants = self.grants.is_some();
+        let is_short = self.is_short(device);
         let store = self.nodes.get_mut(&device).and_then(|node| node.stores.get_mut(&pg));
         match (effect, store) {
             (Effect::HoldGrant { .. } | Effect::Send(Message { body: Body::HoldGrant { .. }, .. }), _)
@@ -50,7 +51,8 @@ impl World {
             }
             (Effect::DrawGrant { space }, Some(store)) => {
                 store.drawn = if store.granted.covers(space) { space } else { Space::NONE };
-                (store.granted, store.taken) = (store.granted.minus(space), store.drawn.blocks);
+                store.granted = store.granted.minus(space);
+                store.taken = store.drawn.blocks;
             }
             (Effect::ReleaseGrant, Some(store)) => store.granted = Space::NONE,
             (effect, _) => {

@@ -29,7 +29,9 @@ pub(super) struct Oracle {
 
 impl Oracle {
     pub(super) fn new(layout: PgLayout) -> Self {
-        let (contents, executed, committed) = (HashMap::new(), HashMap::new(), IdMap::default());
+        let contents = HashMap::new();
+        let executed = HashMap::new();
+        let committed = IdMap::default();
         Self { layout, contents, executed, committed, faults_ended: false }
     }
 
@@ -209,7 +211,8 @@ impl Oracle {
         for (device, node) in nodes {
             for (pg, store) in &node.stores {
                 if !store.reserved.is_empty() || store.reserved_slots > 0 {
-                    let (chunks, blocks) = (&store.reserved, store.reserved_slots);
+                    let chunks = &store.reserved;
+                    let blocks = store.reserved_slots;
                     return Err(format!("S4: pg {pg} on {device} leaks reservations: {chunks:?}, {blocks} blocks"));
                 }
             }
@@ -243,7 +246,8 @@ impl Oracle {
             image.chunks.iter().map(of).collect::<Vec<_>>()
         };
         for pair in images.windows(2) {
-            let (one, other) = (pair[0].1, pair[1].1);
+            let one = pair[0].1;
+            let other = pair[1].1;
             if live(one) != live(other) || (tree.is_none() && one.chunks != other.chunks) {
                 return Err(format!(
                     "I4: pg {pg}: {} has {:?}, {} has {:?}",

@@ -184,7 +184,8 @@ fn force_promotion_in(mut world: World, seed: u64) -> Result<(u64, u64), String>
     let devices: Vec<_> = world.nodes.keys().copied().collect();
     let first = *world.rng.pick(&devices);
     // Stay down long enough to be removed, and be resyncing, or about to, when the others crash.
-    let (downtime, joins) = (world.rng.between(4_000, 6_000), world.rng.between(0, 900));
+    let downtime = world.rng.between(4_000, 6_000);
+    let joins = world.rng.between(0, 900);
     world.crash(first, downtime * MS);
     calm(&mut world, downtime)?;
     let half_copied = |world: &World| {
@@ -265,11 +266,13 @@ fn caught(run: Run, seed: u64) -> Result<(u64, u64), String> {
 /// Runs the seeds that the environment asks for, or the first `runs`, and panics with the violations.
 fn over_seeds(runs: u64, run: Run) -> Totals {
     let environment = |name| std::env::var(name).ok().map(|value| value.parse().expect("a whole number"));
-    let (first, requested) = (pflex_proto::test_seed::seed_from_env(), environment("PFLEX_SIM_RUNS"));
+    let first = pflex_proto::test_seed::seed_from_env();
+    let requested = environment("PFLEX_SIM_RUNS");
     let start = first.unwrap_or(1);
     let runs = requested.unwrap_or(if first.is_some() { 1 } else { runs });
     assert!(runs > 0, "there is no seed to run");
-    let (mut counters, mut failures) = ((0, 0), Vec::new());
+    let mut counters = (0, 0);
+    let mut failures = Vec::new();
     for seed in start..start + runs {
         match caught(run, seed) {
             Ok((one, other)) => counters = (counters.0 + one, counters.1 + other),

@@ -57,7 +57,8 @@ pub(super) struct Node {
 impl Node {
     pub(super) fn new(device: DeviceId, rng: &mut Rng) -> Self {
         // Any two simulated clocks run within 10 % of one another, which is the drift that read leases allow for.
-        let (rate, offset) = (rng.between(955, 1045), rng.below(1 << 40));
+        let rate = rng.between(955, 1045);
+        let offset = rng.below(1 << 40);
         let mut node = Self {
             device,
             incarnation: Incarnation(0),
@@ -109,7 +110,8 @@ impl Node {
         self.up = true;
         self.full = false;
         self.may_merge = Arc::default();
-        (self.paused_until, self.slow_until) = (0, 0);
+        self.paused_until = 0;
+        self.slow_until = 0;
         self.flush_ends.clear();
         self.connected.clear();
         self.assignments.clear();

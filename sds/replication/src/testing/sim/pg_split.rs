@@ -23,7 +23,8 @@ pub(super) struct PgLayout {
 
 impl PgLayout {
     pub(super) fn pg_of(&self, chunk: ChunkId) -> PgId {
-        let (whole, number) = (chunk.index.0 / (CHUNKS_PER_PG + 1), chunk.index.0 % (CHUNKS_PER_PG + 1));
+        let whole = chunk.index.0 / (CHUNKS_PER_PG + 1);
+        let number = chunk.index.0 % (CHUNKS_PER_PG + 1);
         let pg = PgId { pool: pflex_proto::ids::PoolId(1), index: PgIndex(whole as u32) };
         if self.is_split && number % 2 == 1 { self.child(pg) } else { pg }
     }
@@ -70,7 +71,8 @@ impl World {
         let layout = PgLayout { is_split: true, ..self.layout };
         for pg in self.nodes[&device].pgs.keys().copied().collect::<Vec<_>>() {
             let node = self.nodes.get_mut(&device).expect("known node");
-            let (clock, mut effects) = (node.clock(self.now), Vec::new());
+            let clock = node.clock(self.now);
+            let mut effects = Vec::new();
             let core = node.pgs.get_mut(&pg).expect("just seen");
             core.pause(clock, &node.leases, &mut effects);
             for effect in effects {
@@ -128,9 +130,11 @@ impl PgStore {
         self.reserved.clear();
         self.reserved_slots = 0;
         let mut child = Self::default();
-        (child.applied, child.durable) = (self.applied.split(&is_moved), self.durable.split(&is_moved));
+        child.applied = self.applied.split(&is_moved);
+        child.durable = self.durable.split(&is_moved);
         child.failed = self.failed.map(|_| EffectTicket(0));
-        (child.row, child.dropped) = (self.row, self.dropped);
+        child.row = self.row;
+        child.dropped = self.dropped;
         child
     }
 }

@@ -69,7 +69,8 @@ impl Rebalancer {
 impl World {
     /// Starts random device drains and replica moves. The simulated MDM calls it while faults are injected.
     pub(super) fn plan_moves(&mut self) {
-        let (now, faulty) = (self.now, self.faulty);
+        let now = self.now;
+        let faulty = self.faulty;
         let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
         let Some(rebalancer) = &mut self.rebalancer else { return };
         if !faulty || rebalancer.draining.is_some_and(|(_, until)| now > until) {
@@ -84,12 +85,10 @@ impl World {
         }
         let draining = rebalancer.draining.map(|(device, _)| device);
         for pg in self.mdm.pgs() {
-            let (drain, balance, moves_primary, moves_target) = (
-                rebalancer.rng.percent(20),
-                rebalancer.rng.percent(4),
-                rebalancer.rng.percent(3),
-                rebalancer.rng.percent(5),
-            );
+            let drain = rebalancer.rng.percent(20);
+            let balance = rebalancer.rng.percent(4);
+            let moves_primary = rebalancer.rng.percent(3);
+            let moves_target = rebalancer.rng.percent(5);
             let target = *rebalancer.rng.pick(&devices);
             let replicas = self.mdm.replicas(pg).to_vec();
             let from = match draining.filter(|device| drain && replicas.contains(device)) {
@@ -120,7 +119,8 @@ impl World {
         if !node.up || node.pgs.contains_key(&pg) {
             return;
         }
-        let (own, clock) = (node.member(), node.clock(now));
+        let own = node.member();
+        let clock = node.clock(now);
         let recovered = node.stores[&pg].applied.recovered();
         let mut core = Pg::new(pg, own, recovered, &node.leases);
         for member in node.connected.clone() {
@@ -243,7 +243,8 @@ impl World {
             for (pg, store) in &node.stores {
                 let left: Vec<&ChunkId> = store.durable.chunks.keys().collect();
                 if !self.mdm.replicas(*pg).contains(device) && !left.is_empty() {
-                    let (assignment, stage) = (node.assignments.get(pg), node.stale_replicas.get(pg));
+                    let assignment = node.assignments.get(pg);
+                    let stage = node.stale_replicas.get(pg);
                     let core = node.pgs.get(pg).map(|core| core.status());
                     return Err(format!(
                         "pg {pg}: unassigned {device} keeps {} chunks: {assignment:?}, {stage:?}, {core:?}",

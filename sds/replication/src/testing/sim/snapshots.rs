@@ -137,7 +137,8 @@ impl World {
     pub(super) fn give_trees(&mut self, device: DeviceId) {
         let (now, Some(volumes)) = (self.now, &self.volumes) else { return };
         let node = self.nodes.get_mut(&device).expect("known node");
-        let (clock, trees) = (node.clock(now), &volumes.trees[node.trees]);
+        let clock = node.clock(now);
+        let trees = &volumes.trees[node.trees];
         for core in node.pgs.values_mut() {
             core.base.max_divergence = if Bug::NoDivergenceLimit.is_planted() { u32::MAX } else { BLOCKS as u32 };
             core.base.chunk_blocks = BLOCKS as u32;
@@ -169,10 +170,8 @@ impl World {
         self.after(again * MS, SimEvent::Volumes);
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
         let is_frozen = |volume: &Volume| volume.frozen;
-        let (snapshots, clones) = (
-            volumes.all.values().filter(|of| is_frozen(of)).count(),
-            volumes.all.values().filter(|of| !is_frozen(of)).count() - 1,
-        );
+        let snapshots = volumes.all.values().filter(|of| is_frozen(of)).count();
+        let clones = volumes.all.values().filter(|of| !is_frozen(of)).count() - 1;
         match volumes.rng.below(12) {
             0..3 if snapshots < SNAPSHOTS && self.faulty => return self.take_snapshot(),
             3 if clones < CLONES && self.faulty => {
@@ -192,7 +191,8 @@ impl World {
             }
             // Partition the primary from the MDM, so that it is replaced without knowing.
             7 if self.faulty && volumes.rng.percent(20) => {
-                let (pg, downtime) = (self.mdm.pgs()[0], volumes.rng.between(3500, 6000) * MS);
+                let pg = self.mdm.pgs()[0];
+                let downtime = volumes.rng.between(3500, 6000) * MS;
                 if let Some(primary) = self.mdm.config(pg).primary {
                     self.nodes.get_mut(&primary).expect("known node").mdm_blocked_until = self.now + downtime;
                 }
@@ -219,7 +219,8 @@ impl World {
         }
         self.cancel_unordered()?;
         self.next += 1;
-        let (taken_at, volumes) = (Some(self.next), self.volumes.as_mut().expect("a world with layers"));
+        let taken_at = Some(self.next);
+        let volumes = self.volumes.as_mut().expect("a world with layers");
         let head = volumes.all[&0].head;
         let next = volumes.tree.add_layer(head).map_err(|full| full.to_string())?;
         volumes.last += 1;
@@ -238,7 +239,8 @@ impl World {
 
     fn crash_primary(&mut self, pg: PgId) {
         let Some(volumes) = &mut self.volumes else { return };
-        let (delay, back) = (volumes.rng.below(6 * MS), volumes.rng.between(50, 900) * MS);
+        let delay = volumes.rng.below(6 * MS);
+        let back = volumes.rng.between(50, 900) * MS;
         if let Some(primary) = self.mdm.config(pg).primary {
             self.crash_after(delay, primary, back);
         }
@@ -332,7 +334,8 @@ impl World {
             if !self.nodes[&device].up {
                 continue;
             }
-            let (delay, incarnation) = (self.mdm_delay(device), self.nodes[&device].incarnation);
+            let delay = self.mdm_delay(device);
+            let incarnation = self.nodes[&device].incarnation;
             let item = Item::MayMerge(Arc::clone(&permission));
             self.after(delay, SimEvent::ToNode(device, incarnation, item));
             let sent = self.volumes.as_mut().expect("seen above").sent.insert(device, newest);

@@ -92,7 +92,8 @@ impl World {
         self.disturb_holders();
         self.send_trees();
         for device in self.nodes.keys().copied().collect::<Vec<_>>() {
-            let (up, incarnation) = (self.nodes[&device].up, self.nodes[&device].incarnation);
+            let up = self.nodes[&device].up;
+            let incarnation = self.nodes[&device].incarnation;
             if up && self.now >= self.nodes[&device].paused_until && self.now >= self.nodes[&device].mdm_blocked_until {
                 let delay = self.mdm_delay(device);
                 self.after(delay, SimEvent::Heartbeat(device, incarnation));
@@ -113,14 +114,15 @@ impl World {
 
     /// Sends a PG's configuration from the simulated MDM to a device. It may be stale by the time it arrives.
     pub(super) fn send_config(&mut self, device: DeviceId, incarnation: Incarnation, pg: PgId) {
-        let (config, joiners) =
-            (CoreConfig { coding: self.mdm.coding(pg), ..self.mdm.config(pg).clone() }, self.mdm.joiners(pg));
+        let config = CoreConfig { coding: self.mdm.coding(pg), ..self.mdm.config(pg).clone() };
+        let joiners = self.mdm.joiners(pg);
         let delay = self.mdm_delay(device) + if self.rng.percent(10) { self.rng.below(1000 * MS) } else { 0 };
         // Each device has one watch stream from the MDM, so cluster map updates arrive in order.
         let arrives = self.watch_ends.entry(device).or_default();
         *arrives = (*arrives).max(self.now + delay);
         let when = *arrives;
-        let (replicas, leaving) = (self.mdm.replicas(pg).to_vec(), self.mdm.leaving(pg));
+        let replicas = self.mdm.replicas(pg).to_vec();
+        let leaving = self.mdm.leaving(pg);
         let trusted = self.mdm.is_registered(super::mdm::member(device, incarnation));
         let trees = self.volumes.as_ref().map_or(0, Volumes::newest);
         let update = PgUpdate { config, joiners, replicas, leaving, trusted, is_split: self.layout.is_split, trees };

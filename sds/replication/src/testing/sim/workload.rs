@@ -39,7 +39,9 @@ impl World {
         let mut block = self.rng.below(BLOCKS as u64) as usize;
         let mut blocks = self.rng.between(1, (BLOCKS - block) as u64) as usize;
         if self.targets_hot_stack() {
-            (chunk, block, blocks) = (self::chunk(wholes[0], 0), 0, BLOCKS);
+            chunk = self::chunk(wholes[0], 0);
+            block = 0;
+            blocks = BLOCKS;
         }
         let reads = self.rng.percent(50);
         let (volume, frozen) = self.pick_volume();
@@ -142,7 +144,8 @@ impl World {
                 continue;
             };
             self.next += 1;
-            let (request, client) = (RequestId(self.next), 0);
+            let request = RequestId(self.next);
+            let client = 0;
             let operation = self.clients[client].next_operation();
             // No simulated client waits for the reply to this verification read.
             self.requests.insert((device, request), (client, u64::MAX, chunk));
@@ -173,7 +176,8 @@ impl World {
     pub(super) fn force_promotions(&mut self) -> Result<(u64, u64), String> {
         // Check linearizability now, because recording the data loss weakens the check.
         self.check_history()?;
-        let (mut promoted, mut partial) = (0, 0);
+        let mut promoted = 0;
+        let mut partial = 0;
         for pg in self.mdm.pgs() {
             // Skip PGs whose old replicas still run: real IO tokens would have expired by now, but they are not
             // modelled.
@@ -221,7 +225,8 @@ impl World {
             Some(primary) if self.rng.percent(95) => primary,
             Some(_) | None => *self.rng.pick(&replicas),
         };
-        let (epoch, tries) = (config.epoch, body.tries);
+        let epoch = config.epoch;
+        let tries = body.tries;
         let request = SimRequest { client, pending, epoch, body, low_water };
         let copies = if self.rng.percent(5) { 2 } else { 1 };
         for _ in 0..copies {
@@ -253,7 +258,9 @@ impl World {
         self.next += 1;
         let id = RequestId(self.next);
         let SimRequest { client, pending, epoch, body, low_water } = request;
-        let (pg, chunk, extent) = (body.pg, body.chunk, body.extent());
+        let pg = body.pg;
+        let chunk = body.chunk;
+        let extent = body.extent();
         let node = &self.nodes[&device];
         // If client and device disagree about the split, the request never reaches a state machine.
         let layout = PgLayout { is_split: node.is_split, ..self.layout };

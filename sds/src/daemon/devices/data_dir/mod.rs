@@ -137,7 +137,8 @@ impl ServerDatabase {
         if let (Self::Missing(path), Err(SdsError::Device { source: OpenError::Meta(_), .. })) = (self, &opened)
             && let Some(superblock) = superblock(&file.path).filter(has_rows_in_database)
         {
-            let (superblock, what) = (Box::new(superblock), describe_missing(path));
+            let superblock = Box::new(superblock);
+            let what = describe_missing(path);
             return Err(refused(OpenError::Incomplete { superblock, what }));
         }
         opened

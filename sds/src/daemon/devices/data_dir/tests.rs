@@ -66,7 +66,8 @@ async fn no_device_is_created_in_an_empty_mount_point() {
 
 #[tokio::test]
 async fn the_database_of_another_server_is_closed_so_that_it_can_be_replaced() {
-    let (dir, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let dir = tempfile::tempdir().unwrap();
+    let elsewhere = tempfile::tempdir().unwrap();
     let config = used_server(dir.path(), &[false]).await;
     let wrong = SdsConfig { data_dir: used_server(elsewhere.path(), &[false]).await.data_dir, ..config.clone() };
     let refused = start(&wrong).await.unwrap();
@@ -94,7 +95,8 @@ async fn a_damaged_database_is_left_alone_and_stops_only_the_devices_that_need_i
 #[tokio::test]
 async fn self_contained_devices_know_their_cluster_and_refuse_an_older_generation() {
     let dir = tempfile::tempdir().unwrap();
-    let (config, cluster) = (used_server(dir.path(), &[true]).await, open_context(1).cluster);
+    let config = used_server(dir.path(), &[true]).await;
+    let cluster = open_context(1).cluster;
     std::fs::remove_dir_all(local_db(&config)).unwrap();
     let used = UsedDevices::inspect(&config).await;
     assert_eq!((used.cluster(), used.generation(cluster)), (Some(cluster), Some(GENERATION)));

@@ -83,7 +83,9 @@ impl DeviceCopy {
         // A map without this incarnation comes from a lagging MDM. During a recovery it may lack what only we know.
         let is_registered = map.devices.get(&self.own.device).is_some_and(|it| it.incarnation == self.own.incarnation);
         if is_registered && !map.recovering && self.stored.as_ref().is_none_or(|stored| differs(map, &stored.map)) {
-            let (medium, before, map) = (medium.clone(), self.stored.take(), Arc::clone(map));
+            let medium = medium.clone();
+            let before = self.stored.take();
+            let map = Arc::clone(map);
             self.writing = Some(tokio::task::spawn_blocking(move || write(&medium, before, map)));
             if tokio::time::timeout(MAX_DELAY, self.finish(now)).await.is_err() {
                 tracing::debug!(device = %self.own.device, "the map goes to the device before its catalog is written");
@@ -108,7 +110,8 @@ impl DeviceCopy {
             let retry_at = now + MAX_RETRY_DELAY.min(MIN_RETRY_DELAY * 2_u32.saturating_pow(before));
             self.failure = Some(Failure { count: before.saturating_add(1), why: error.message.clone(), retry_at });
         }
-        (self.writing, self.stored) = (None, written.ok());
+        self.writing = None;
+        self.stored = written.ok();
     }
 }
 

@@ -96,7 +96,8 @@ impl CatalogWriter {
     pub(crate) fn spawn(self, mut maps: map::Watcher) -> map::Watcher {
         let (sender, recorded) = watch::channel(None);
         tokio::spawn(async move {
-            let (mut idle, mut overdue) = (Some(self), JoinSet::new());
+            let mut idle = Some(self);
+            let mut overdue = JoinSet::new();
             loop {
                 tokio::select! {
                     changed = maps.changed() => if changed.is_err() { return },
@@ -120,7 +121,8 @@ impl CatalogWriter {
     /// Client IO continues if the cluster map cannot be saved: there are other copies, and the next map retries.
     fn record_or_log(mut self, map: Arc<ClusterMap>) -> Self {
         if let Err(error) = self.record(map) {
-            let (path, cause) = (self.path.display(), std::error::Error::source(&error));
+            let path = self.path.display();
+            let cause = std::error::Error::source(&error);
             tracing::error!(%path, %error, cause, "cannot write the catalog; check its file system");
         }
         self
@@ -163,7 +165,8 @@ fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
     }
     let server = |sds: &Arc<SdsInfo>| (sds.name.clone(), sds.domain, sds.fault_set);
     let device = |device: &DeviceInfo| (device.sds, device.pool);
-    let (servers, devices) = (now.sds.changed_since(&before.sds), now.devices.changed_since(&before.devices));
+    let servers = now.sds.changed_since(&before.sds);
+    let devices = now.devices.changed_since(&before.devices);
     any(&now.volumes, &before.volumes)
         || any(&now.trees, &before.trees)
         || any(&now.pools, &before.pools)

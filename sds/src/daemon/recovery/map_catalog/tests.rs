@@ -94,7 +94,8 @@ async fn each_change_is_in_the_file_before_a_device_sees_it() {
 #[test]
 fn a_torn_write_leaves_the_previous_map() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut recorder, file) = (recorder(dir.path()), path(dir.path()));
+    let mut recorder = recorder(dir.path());
+    let file = path(dir.path());
     recorder.record(first_map()).unwrap();
     let first = std::fs::read(&file).unwrap().len();
     recorder.record(with_volumes(&first_map(), vec![volume(3, 4096)])).unwrap();
@@ -113,7 +114,8 @@ fn a_torn_write_leaves_the_previous_map() {
 #[test]
 fn the_file_does_not_grow_without_bound() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut recorder, mut map) = (recorder(dir.path()), first_map());
+    let mut recorder = recorder(dir.path());
+    let mut map = first_map();
     for round in 1..=30 {
         map = with_volumes(&map, (1..=1000).map(|id| volume(id, round * 4096)).collect());
         recorder.record(Arc::clone(&map)).unwrap();
@@ -144,7 +146,8 @@ struct Disk(Arc<tokio::sync::Mutex<()>>, Arc<Mutex<Vec<u8>>>);
 
 impl device_copy::Medium for Disk {
     fn write(&self, content: Vec<u8>, replaces: bool) -> Result<(), MetaError> {
-        let (_turn, mut stored) = (self.0.blocking_lock(), self.1.lock().unwrap());
+        let _turn = self.0.blocking_lock();
+        let mut stored = self.1.lock().unwrap();
         *stored = if replaces { content } else { [stored.as_slice(), &content].concat() };
         Ok(())
     }
@@ -152,7 +155,9 @@ impl device_copy::Medium for Disk {
 
 #[tokio::test]
 async fn a_hung_device_gets_its_maps_and_catches_up_when_it_responds() {
-    let (disk, first, now) = (Disk::default(), first_map(), Instant::now());
+    let disk = Disk::default();
+    let first = first_map();
+    let now = Instant::now();
     let mut copy = DeviceCopy::new(Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(0) });
     let stored = || decode(&disk.1.lock().unwrap()).unwrap().to_full();
     assert!(!copy.record(&disk, &Arc::new(ClusterMap { recovering: true, ..(*first).clone() }), now).await);
@@ -187,9 +192,12 @@ impl device_copy::Medium for FullDisk {
 
 #[tokio::test]
 async fn failing_writes_are_retried_less_and_less_often_and_reported_while_they_last() {
-    let (disk, map, start) = (FullDisk::default(), first_map(), Instant::now());
+    let disk = FullDisk::default();
+    let map = first_map();
+    let start = Instant::now();
     let mut copy = DeviceCopy::new(Member { device: DeviceId(1), sds: SdsId(1), incarnation: Incarnation(0) });
-    let (mut seconds, mut reported) = (0, Vec::new());
+    let mut seconds = 0;
+    let mut reported = Vec::new();
     while !copy.record(&disk, &map, start + Duration::from_secs(seconds)).await {
         reported.push(copy.lasting_failure().map(ToOwned::to_owned));
         seconds += 1;

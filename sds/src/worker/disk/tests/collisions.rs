@@ -92,7 +92,8 @@ async fn exactly_the_blocks_with_other_bytes_are_sent() {
         let peers: [(SeenAs, u32); 2] = [(|_| {}, 3), (as_protocol_7, 255)];
         for (tree, layers) in [(None, &[LayerId(0)][..]), (Some(&layered), &[LayerId(0), snapshot, head])] {
             for (seen_as, expected) in peers {
-                let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
+                let mut primary = TestReplica::new();
+                let mut joiner = TestReplica::new();
                 for layer in layers {
                     let old: Vec<_> = (0..255).map(self_checksummed).chain([with_checksum_of_zeros(1)]).collect();
                     let mut new = old.clone();
@@ -146,7 +147,8 @@ async fn full_pages_of_digests_pass_the_decoder_and_the_last_one_is_not_lost() {
         let mut tree = pflex_proto::near_wrap::tree();
         let clones: Vec<_> = (0..2 * PAGE_LAYERS + 1).map(|_| tree.add_layer(LayerId(0)).unwrap()).collect();
         let tree = Arc::new(tree);
-        let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
+        let mut primary = TestReplica::new();
+        let mut joiner = TestReplica::new();
         for replica in [&mut primary, &mut joiner] {
             replica.write_blocks(LayerId(0), (0..256).map(self_checksummed)).await;
             for layer in &clones {

@@ -125,7 +125,8 @@ impl TestReplica {
     }
 
     async fn fix(&mut self, delta: ChunkDelta<Payload>) {
-        let (chunk, operations) = (stack(), Vec::new());
+        let chunk = stack();
+        let operations = Vec::new();
         self.change(|ticket| Effect::FixChunk { ticket, chunk, delta, operations }).await;
     }
 
@@ -225,7 +226,8 @@ async fn a_delta_is_applied_by_the_tree_that_it_was_made_with() {
 async fn a_zero_marker_that_hides_nothing_does_not_hide_what_a_delta_brings() {
     local(async {
         let (_, without, [snapshot, head]) = trees();
-        let [mut primary, mut joiner] = [TestReplica::new(), TestReplica::new()];
+        let mut primary = TestReplica::new();
+        let mut joiner = TestReplica::new();
         primary.write(LayerId(0), 1, Some(7)).await;
         joiner.write(snapshot, 1, Some(2)).await;
         joiner.write(head, 1, None).await;
@@ -283,7 +285,8 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
             }
         }
         let [replica, other] = &mut replicas;
-        let (round, chunk) = (Round(3), stack());
+        let round = Round(3);
+        let chunk = stack();
         let verify = || Effect::Verify { round, chunk, tree: Some(Arc::clone(&tree)), from: LayerId(0) };
         let geometry = Geometry { units: 16, ..Geometry::for_size(1 << 30, 0).unwrap() };
         (0..16).for_each(|unit| replica.device.corrupt(geometry.unit_offset(unit) + 5 * u64::from(BLOCK_SIZE) + 17));
@@ -293,7 +296,8 @@ async fn a_bad_block_is_reported_and_repaired_in_its_layer() {
         let Event::UnreadableFound { blocks, .. } = replica.execute(search).await else { panic!("expected blocks") };
         assert_eq!(blocks, verified.bad, "a failed read finds the same blocks as a scrub");
         for LayerBlock { layer, block } in verified.bad {
-            let (of, extent) = (LiveLayer { layer, tree: Some(Arc::clone(&tree)) }, Extent::block(block));
+            let of = LiveLayer { layer, tree: Some(Arc::clone(&tree)) };
+            let extent = Extent::block(block);
             let found = other.execute(Effect::ReadBlocks { round, chunk, live_layer: of.clone(), extent }).await;
             let Event::BlocksRead { data: Some(data), version: Some(version), .. } = found else { panic!("{found:?}") };
             let wrong = bytes(9);

@@ -129,7 +129,8 @@ impl Held {
         if self.reloaded || self.chunk.is_none_or(|chunk| store.read_ahead(chunk)) {
             return true;
         }
-        (self.reloaded, self.since) = (true, MonotonicTime::now());
+        self.reloaded = true;
+        self.since = MonotonicTime::now();
         false
     }
 }

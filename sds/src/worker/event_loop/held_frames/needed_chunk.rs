@@ -66,10 +66,14 @@ mod tests {
 
     #[test]
     fn requests_about_one_chunk_name_its_stack_if_their_session_is_open() {
-        let (session, volume, pg, epoch) = (SessionId(4), VolumeId(2), PgId::default(), Epoch(3));
+        let session = SessionId(4);
+        let volume = VolumeId(2);
+        let pg = PgId::default();
+        let epoch = Epoch(3);
         let chunk = ChunkId { layer: LayerId(5), ..STACK };
         let io = IoHeader { session, session_sequence: 1, volume, pg, epoch, chunk, offset: 0, length: 4096 };
-        let (changes, write) = (ChangesRequest { io, since: VolumeId(1) }, write_request(io, &[1; 4096]));
+        let changes = ChangesRequest { io, since: VolumeId(1) };
+        let write = write_request(io, &[1; 4096]);
         for request in [
             frame(FrameKind::Read, &ReadRequest { io }),
             frame(FrameKind::Write, &write),

@@ -28,7 +28,8 @@ use crate::{
 async fn a_miss_delays_only_its_own_connection_and_keeps_its_order() {
     run(async {
         let device = Fixture::start(true).await;
-        let (mut waiting, mut other) = (device.client().await, device.client().await);
+        let mut waiting = device.client().await;
+        let mut other = device.client().await;
         // A request that overtook another would make that one fail the session's check of sequence numbers.
         for (index, fill) in [(0, None), (STORED, None), (1, Some(9)), (1, None), (2, None)] {
             waiting.request(index, fill).await;
@@ -68,7 +69,8 @@ async fn a_read_of_whole_blocks_waits_for_its_row_without_delaying_its_connectio
 async fn the_close_of_a_connection_waits_behind_its_frames() {
     run(async {
         let device = Fixture::start(true).await;
-        let (mut closing, mut other) = (device.client().await, device.client().await);
+        let mut closing = device.client().await;
+        let mut other = device.client().await;
         closing.request(1, Some(9)).await;
         closing.socket.0.stream_mut().shutdown().await.unwrap();
         device.until_held(2).await;
@@ -84,7 +86,8 @@ async fn the_close_of_a_connection_waits_behind_its_frames() {
 async fn a_client_without_a_session_causes_no_read() {
     run(async {
         let device = Fixture::start(true).await;
-        let (known, mut other) = (device.client().await, device.client().await);
+        let known = device.client().await;
+        let mut other = device.client().await;
         other.session = known.session;
         other.request(0, None).await;
         assert_eq!(other.replies(1).await, [(FrameKind::Refusal, None)]);
@@ -116,13 +119,15 @@ async fn a_failed_load_takes_the_device_out_of_service_and_every_held_request_is
 async fn replication_proceeds_while_clients_are_at_their_bound() {
     run(async {
         let device = Fixture::start(false).await;
-        let (mut client, mut link) = (device.client().await, device.connect(Peer::Replication(PEER)).await);
+        let mut client = device.client().await;
+        let mut link = device.connect(Peer::Replication(PEER)).await;
         let sent = MAX_HELD_FRAMES + 2 * MAX_BATCH;
         for _ in 0..sent {
             client.request(0, None).await;
         }
         device.until_held(MAX_HELD_FRAMES).await;
-        let (round, last) = (Round(1), Sequence(STORED));
+        let round = Round(1);
+        let last = Sequence(STORED);
         device.replicate(&mut link, Body::Collect { round }).await;
         while !matches!(link.next_body().await, Body::VersionList { more: false, .. }) {}
         device.replicate(&mut link, Body::Open { round, last, operations: Default::default() }).await;
@@ -157,7 +162,8 @@ async fn replication_proceeds_while_clients_are_at_their_bound() {
 async fn leases_are_granted_while_replication_is_at_its_bound() {
     run(async {
         let device = Fixture::start(false).await;
-        let (mut link, round) = (device.connect(Peer::Replication(PEER)).await, Round(1));
+        let mut link = device.connect(Peer::Replication(PEER)).await;
+        let round = Round(1);
         device.replicate(&mut link, Body::Collect { round }).await;
         while !matches!(link.next_body().await, Body::VersionList { more: false, .. }) {}
         let sent = (0..(MAX_HELD_FRAMES + 2 * MAX_BATCH) as u64).map(|n| chunk(n % (STORED + 1)));
@@ -196,7 +202,8 @@ fn time_held_with_the_row_cached_does_not_count_as_a_hung_read() {
         device
     };
     let mut device = with_uncached_row();
-    let (mut held, store) = (HeldFrames::default(), device.worker.store.narrow::<store::views::Reads>());
+    let mut held = HeldFrames::default();
+    let store = device.worker.store.narrow::<store::views::Reads>();
     assert!(held.admit(store, Incoming::Closed(ConnectionId(1), None), Some(chunk(0))).is_none());
     let minute = Duration::from_secs(60);
     let later = MonotonicTime::from_start(MonotonicTime::now().since_boot() + minute);

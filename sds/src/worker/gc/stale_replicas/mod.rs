@@ -146,10 +146,10 @@ impl StaleReplicaGc {
             let Some(config) = map.pgs.get(pg).filter(|config| !is_placed_here(own, config)) else { continue };
             let stage = self.stages.entry(*pg).or_insert(RemovalStage::GracePeriod { since: now });
             let RemovalStage::GracePeriod { since } = *stage else { continue };
-            let (whole, _) = redundancy(map, config);
+            let is_whole = redundancy(map, config).is_whole;
             let grace = match pressure {
                 _ if *generation < map.generation => self.grace.max(self.restore_grace),
-                SpacePressure::Low | SpacePressure::Critical if whole => Duration::ZERO,
+                SpacePressure::Low | SpacePressure::Critical if is_whole => Duration::ZERO,
                 SpacePressure::None | SpacePressure::Low | SpacePressure::Critical => self.grace,
             };
             if is_dispensable(map, config, pressure) && now.since(since) >= grace {
@@ -214,17 +214,26 @@ impl StaleReplicaGc {
     }
 }
 
-/// Returns whether a PG has all its replicas and shards, and whether its stripes may need a former holder's (E12).
-fn redundancy(map: &ClusterMap, config: &PgConfig) -> (bool, bool) {
-    let Some(coding) = &config.coding else { return (config.in_sync.len() >= config.replicas.len(), false) };
-    let (k, m) = (coding.scheme.data_shards as usize, coding.scheme.parity_shards as usize);
+struct Redundancy {
+    /// The PG has all its replicas and shards.
+    is_whole: bool,
+    /// The PG's stripes may need the shards of a former holder (E12).
+    lacks_shards: bool,
+}
+
+fn redundancy(map: &ClusterMap, config: &PgConfig) -> Redundancy {
+    let Some(coding) = &config.coding else {
+        return Redundancy { is_whole: config.in_sync.len() >= config.replicas.len(), lacks_shards: false };
+    };
+    let k = coding.scheme.data_shards as usize;
+    let m = coding.scheme.parity_shards as usize;
     let complete = complete_positions(map, config);
-    (config.in_sync.len() > m && complete >= k + m, complete < k)
+    Redundancy { is_whole: config.in_sync.len() > m && complete >= k + m, lacks_shards: complete < k }
 }
 
 fn is_dispensable(map: &ClusterMap, config: &PgConfig, pressure: SpacePressure) -> bool {
-    let (whole, may_be_needed) = redundancy(map, config);
-    config.primary.is_some() && (whole || (pressure == SpacePressure::Critical && !may_be_needed))
+    let Redundancy { is_whole, lacks_shards } = redundancy(map, config);
+    config.primary.is_some() && (is_whole || (pressure == SpacePressure::Critical && !lacks_shards))
 }
 
 /// Returns whether the map has neither the PG nor its pool.
@@ -299,7 +308,8 @@ impl StaleReplicaGc {
         due.iter().for_each(|pg| configs.remove_row(*pg));
         // One commit for all: the configurations of a failover would wait behind a sync for each of thousands.
         if !due.is_empty() {
-            let (forgotten, pgs) = (self.row_deleted.clone(), due.clone());
+            let forgotten = self.row_deleted.clone();
+            let pgs = due.clone();
             // Sending the deletion's result fails only if the device's event loop has ended.
             store.delete_configs(&due, Box::new(move |result| drop(forgotten.send((pgs, result)))));
         }

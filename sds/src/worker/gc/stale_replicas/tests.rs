@@ -121,7 +121,8 @@ fn a_replica_that_predates_a_restore_stays_for_a_day() {
 
 #[test]
 fn a_returning_pg_reuses_a_complete_replica_but_never_a_partial_one() {
-    let (moved, back) = (map(10, 1, &[2, 3], &[2, 3]), map(11, 1, &[1, 3], &[3]));
+    let moved = map(10, 1, &[2, 3], &[2, 3]);
+    let back = map(11, 1, &[1, 3], &[3]);
     let mut stale_replicas = new_gc();
     stale_replicas.select_due(at(0), &moved, &held(1), SpacePressure::None);
     stale_replicas.select_due(at(59), &back, &held(1), SpacePressure::None);

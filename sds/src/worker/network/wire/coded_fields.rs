@@ -123,7 +123,8 @@ impl Encoder<'_> {
 impl Decoder<'_> {
     /// Decodes the blocks of a write or a run, whose extent must be their span.
     pub(super) fn coded_blocks(&mut self, span: Extent) -> Result<Arc<CodedBlocks>, CodecError> {
-        let (header, blocks) = (self.header()?, self.bitmap()?);
+        let header = self.header()?;
+        let blocks = self.bitmap()?;
         let coded = CodedBlocks::new(header, blocks, self.body.list(BLOCKS_PER_CHUNK as usize)?);
         coded.filter(|coded| coded.span() == span).map(Arc::new).ok_or(invalid("set of coded blocks", 0))
     }
@@ -149,7 +150,9 @@ impl Decoder<'_> {
         let request = match self.get::<u8>()? {
             1 => self.put_request()?,
             2 => {
-                let (key, start, end) = (self.key()?, self.get::<u16>()?, self.get::<u16>()?);
+                let key = self.key()?;
+                let start = self.get::<u16>()?;
+                let end = self.get::<u16>()?;
                 if start >= end {
                     return Err(invalid("range of a shard", 0));
                 }
@@ -182,8 +185,12 @@ impl Decoder<'_> {
 
     /// Accepts only the shard that the header describes. The caller checks the data against its checksums.
     fn put_request(&mut self) -> Result<ShardRequest<Payload>, CodecError> {
-        let (chunk, header, index) = (self.get()?, self.header()?, self.get::<u8>()?);
-        let (position, may_use_reserve, data) = (ShardPosition::new(index), self.get()?, self.piece()?);
+        let chunk = self.get()?;
+        let header = self.header()?;
+        let index = self.get::<u8>()?;
+        let position = ShardPosition::new(index);
+        let may_use_reserve = self.get()?;
+        let data = self.piece()?;
         let is_whole = data.data.len() == header.shard_len() && data.checksums.len() == usize::from(header.width());
         if !is_whole || header.digest(position) != Some(pflex_erasure::shard_digest(&data.checksums)) {
             return Err(invalid("shard of a position", index));
@@ -192,7 +199,8 @@ impl Decoder<'_> {
     }
 
     fn stack(&mut self) -> Result<ListedStack, CodecError> {
-        let (stack, is_damaged) = (self.get()?, self.get()?);
+        let stack = self.get()?;
+        let is_damaged = self.get()?;
         let shards = self.list(AUDIT_PAGE_SHARDS, |decoder| Ok((decoder.get()?, decoder.header()?)))?;
         Ok(ListedStack { stack, is_damaged, shards })
     }

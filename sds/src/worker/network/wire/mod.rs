@@ -256,7 +256,10 @@ impl Decoder<'_> {
     }
 
     fn message(&mut self) -> Result<Message<Payload>, CodecError> {
-        let (from, to, pg, epoch): (Member, Member, PgId, Epoch) = (self.get()?, self.get()?, self.get()?, self.get()?);
+        let from: Member = self.get()?;
+        let to: Member = self.get()?;
+        let pg: PgId = self.get()?;
+        let epoch: Epoch = self.get()?;
         let body = match self.tag()? {
             1 => Body::Write {
                 round: self.round()?,
@@ -280,7 +283,10 @@ impl Decoder<'_> {
                 entries: self.versions()?,
             },
             8 => {
-                let (round, highest, watermark, more) = (self.round()?, self.get()?, self.get()?, self.get()?);
+                let round = self.round()?;
+                let highest = self.get()?;
+                let watermark = self.get()?;
+                let more = self.get()?;
                 Body::VersionList { round, highest, watermark, entries: self.versions()?, more }
             }
             44 => Body::DigestsRequest {
@@ -416,10 +422,12 @@ impl Decoder<'_> {
     }
 
     fn write(&mut self) -> Result<OrderedWrite<Payload>, CodecError> {
-        let (version, chunk) = (self.get()?, self.get()?);
+        let version = self.get()?;
+        let chunk = self.get()?;
         let extent = self.extent()?;
         let client = ClientKey { sdc: self.get()?, volume: self.get()? };
-        let (operation, low_water): (OperationId, OperationId) = (self.get()?, self.get()?);
+        let operation: OperationId = self.get()?;
+        let low_water: OperationId = self.get()?;
         let kind = match self.get::<u8>()? {
             0 => WriteKind::Zeroes,
             1 => WriteKind::Data(self.piece()?),
@@ -512,7 +520,9 @@ impl Wire for LeaseMessage {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
         let tag = reader.get::<u8>()?;
-        let (from, to, requested_at) = (reader.get()?, reader.get()?, Time(reader.get()?));
+        let from = reader.get()?;
+        let to = reader.get()?;
+        let requested_at = Time(reader.get()?);
         match tag {
             1 => Ok(Self::Request(LeaseRequest { from, to, requested_at })),
             2 => {

@@ -146,10 +146,12 @@ impl Decoder<'_> {
     }
 
     pub(super) fn delta(&mut self) -> Result<ChunkDelta<Payload>, CodecError> {
-        let (version, tree) = (self.get()?, self.tree());
+        let version = self.get()?;
+        let tree = self.tree();
         if tree.is_none() {
             let runs = self.list(BLOCKS_PER_CHUNK as usize, |decoder| {
-                let (first_block, blocks) = (decoder.get()?, decoder.get()?);
+                let first_block = decoder.get()?;
+                let blocks = decoder.get()?;
                 let content = match decoder.get::<u8>()? {
                     ZEROS => RunContent::Zeros,
                     DATA => RunContent::Data(decoder.piece()?),
@@ -162,7 +164,9 @@ impl Decoder<'_> {
         }
         let more = self.get()?;
         let runs = self.list(MAX_RUNS, |decoder| {
-            let (layer, first_block, blocks) = (decoder.get()?, decoder.get()?, decoder.get()?);
+            let layer = decoder.get()?;
+            let first_block = decoder.get()?;
+            let blocks = decoder.get()?;
             let content = match decoder.get::<u8>()? {
                 ZEROS => RunContent::Zeros,
                 ABSENT => RunContent::Absent,

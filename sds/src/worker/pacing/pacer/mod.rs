@@ -101,14 +101,16 @@ impl Pacer {
     }
 
     fn begin_period(&mut self, number: u64) {
-        let (period, mut pause) = (std::mem::take(&mut self.period), std::mem::take(&mut self.pause));
+        let period = std::mem::take(&mut self.period);
+        let mut pause = std::mem::take(&mut self.pause);
         if period.is_light() {
             self.alone = Activity::default();
         } else if pause.seconds > 0.0 {
             pause.add(self.alone, MEMORY);
             self.alone = pause;
         }
-        (self.period_number, self.paused_at) = (number, None);
+        self.period_number = number;
+        self.paused_at = None;
     }
 
     fn should_pause(&self) -> bool {

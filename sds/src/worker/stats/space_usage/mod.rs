@@ -168,7 +168,8 @@ impl UsageAccounting {
         }
         self.turns.extend(self.trees.iter_mut().filter_map(|(id, tree)| tree.begin_pass().then_some(*id)));
         self.pause_ticks = (map.usage_interval(self.trees.len()).as_millis() / TICK.as_millis()) as usize;
-        (self.needs_round, self.is_report_due) = (!self.turns.is_empty(), true);
+        self.needs_round = !self.turns.is_empty();
+        self.is_report_due = true;
     }
 
     /// Publishes the figures for the MDM leader, and tells the merger where chunks are unmerged.

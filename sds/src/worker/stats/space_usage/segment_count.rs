@@ -94,7 +94,8 @@ impl SegmentCount {
                 return true;
             }
             if self.counts.chunks == SEGMENT_CHUNKS && self.has_long_rest(store, summary.id) {
-                (self.rest, self.end) = (Some(summary.id), Bound::Excluded(summary.id));
+                self.rest = Some(summary.id);
+                self.end = Bound::Excluded(summary.id);
                 break;
             }
             if !self.add_summary(basis, &summary) {
@@ -190,7 +191,8 @@ impl SegmentCount {
     /// after a PG split.
     fn add_replica(&mut self, basis: &Basis, summary: Option<&ChunkSummary>, is_unmerged: bool) {
         let Some(summary) = summary else { return };
-        let (ChunkId { vtree, index, .. }, placement) = (summary.id, &basis.placement);
+        let ChunkId { vtree, index, .. } = summary.id;
+        let placement = &basis.placement;
         let is_own = Some(summary.pg.pool) == placement.pool;
         let pg = if is_own { pg_of(vtree, index, placement.pg_count).0 } else { OTHER_POOL };
         *self.counts.replica(pg) += u64::from(summary.usage().allocated_blocks);

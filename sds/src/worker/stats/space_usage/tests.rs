@@ -24,7 +24,8 @@ fn reported(device: &PagedDevice) -> DeviceCensus {
 
 /// Counts every chunk from its row.
 fn expected(device: &PagedDevice) -> DeviceCensus {
-    let (store, primaries) = (&device.worker.store, &device.primaries);
+    let store = &device.worker.store;
+    let primaries = &device.primaries;
     let mut census = DeviceCensus {
         revision: device.worker.env.map.revision.0,
         pgs: primaries.len() as u32,
@@ -39,7 +40,8 @@ fn expected(device: &PagedDevice) -> DeviceCensus {
         let mut accumulators = tree.map_or(Vec::new(), |tree| VolumeAccumulator::all(tree, &heads));
         for summary in store.summaries(.., ChunkFilter::All).filter(|summary| summary.id.vtree == id) {
             let stack = store.stack(summary.id).unwrap().unwrap();
-            let (index, allocated) = (stack.pg.index.0, stack.allocated_blocks());
+            let index = stack.pg.index.0;
+            let allocated = stack.allocated_blocks();
             *census.replica_blocks.get_mut(&index).unwrap_or(&mut census.other_blocks) += allocated;
             if let Some(tree) = tree {
                 let found = census.trees.entry(id.0).or_default();
@@ -100,7 +102,8 @@ fn change_at_random(device: &mut PagedDevice, random: &mut StdRng) {
 
 /// Returns the first difference from the count over all rows. With `loses_changes` the store's change log is lost.
 fn run(seed: u64, loses_changes: bool) -> Result<(), String> {
-    let (mut device, mut random) = (PagedDevice::new(512), StdRng::seed_from_u64(seed));
+    let mut device = PagedDevice::new(512);
+    let mut random = StdRng::seed_from_u64(seed);
     device.meta.set_manual_reads(seed % 2 == 1);
     let first = device.create();
     device.fill(first, 0..30, 0);
@@ -115,7 +118,8 @@ fn run(seed: u64, loses_changes: bool) -> Result<(), String> {
             (0..random.random_range(0..PAUSE_TICKS)).for_each(|_| device.worker.tick_scans());
         }
         device.tick(SETTLE_TICKS);
-        let (reported, expected) = (reported(&device), expected(&device));
+        let reported = reported(&device);
+        let expected = expected(&device);
         if reported != expected {
             return Err(format!("PFLEX_SEED={seed}, check {check}: {reported:?}, not {expected:?}"));
         }

@@ -105,7 +105,8 @@ impl TreeUsage {
             }
         } else if !self.is_recounting || !basis.placement.has_pgs_of(&self.sum.basis.placement) {
             rows.retain(|chunk| chunk.vtree != self.first.vtree);
-            let (published, pass) = (self.published.take(), self.pass.take().map(|_| self.new_pass()));
+            let published = self.published.take();
+            let pass = self.pass.take().map(|_| self.new_pass());
             *self = Self { published, pass, ..Self::new(self.first.vtree, basis, revision, None) };
         }
     }
@@ -115,7 +116,8 @@ impl TreeUsage {
             return;
         }
         if let Some((_, segment)) = self.segments.range_mut(..=chunk).next_back() {
-            (segment.is_current, self.has_changes) = (false, true);
+            segment.is_current = false;
+            self.has_changes = true;
         }
     }
 
@@ -128,7 +130,8 @@ impl TreeUsage {
     pub(super) fn begin_pass(&mut self) -> bool {
         let begins = self.has_changes && self.pass.is_none();
         if begins {
-            (self.pass, self.has_changes) = (Some(self.new_pass()), false);
+            self.pass = Some(self.new_pass());
+            self.has_changes = false;
         }
         begins
     }
@@ -147,7 +150,8 @@ impl TreeUsage {
             let accumulators = std::mem::take(&mut pass.accumulators);
             pass.running = Some(SegmentCount::new(start, end, &self.sum.basis, accumulators, budget));
         } else {
-            (self.is_recounting, self.published) = (false, Some(self.sum.clone()));
+            self.is_recounting = false;
+            self.published = Some(self.sum.clone());
             return Progress::Done;
         }
         self.pass = Some(pass);
@@ -182,11 +186,14 @@ impl TreeUsage {
     }
 
     fn end_segment(&mut self, pass: &mut Pass, finished: SegmentCount) {
-        let (start, end, rest) = (finished.start, finished.end, finished.rest);
+        let start = finished.start;
+        let end = finished.end;
+        let rest = finished.rest;
         let (counts, unmerged) = finished.into_result(&self.sum.basis, &mut pass.accumulators);
         let segment = self.segments.entry(start).or_default();
         self.sum.counts.replace(&segment.counts, &counts);
-        (segment.counts, segment.unmerged) = (counts, unmerged);
+        segment.counts = counts;
+        segment.unmerged = unmerged;
         if segment.counts.chunks == 0 && segment.is_current && start != self.first {
             self.segments.remove(&start);
         }

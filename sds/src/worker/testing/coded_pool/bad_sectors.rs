@@ -51,7 +51,8 @@ impl Pool {
 fn bad_sectors_in_all_shards_lose_nothing_while_each_offset_has_k_good_blocks() {
     for (seed, scheme) in (0..6).zip(["2+1", "4+2"].into_iter().cycle()) {
         run(async {
-            let (scheme, mut random) = (scheme.parse::<Scheme>().unwrap(), ChaCha8Rng::seed_from_u64(seed));
+            let scheme = scheme.parse::<Scheme>().unwrap();
+            let mut random = ChaCha8Rng::seed_from_u64(seed);
             let mut pool = Pool::with_stripe(scheme).await;
             let offsets = (0..256 / scheme.data_shards() as u16).sample(&mut random, scheme.total_shards());
             for (position, offset) in scheme.positions().zip(offsets) {

@@ -129,7 +129,8 @@ impl Pool {
     ) -> Result<Bytes, RefusalCode> {
         self.client.operations += 1;
         self.exchange().await;
-        let (mut sent_to, mut last) = (None, None);
+        let mut sent_to = None;
+        let mut last = None;
         for _ in 0..MAX_TICKS {
             let primary = *sent_to.get_or_insert_with(|| self.send(VolumeId(volume), index, extent, kind.clone()));
             self.exchange().await;
@@ -141,7 +142,8 @@ impl Pool {
                 if matches!(refusal.code, RefusalCode::NoSpace | RefusalCode::Unreadable) {
                     return Err(refusal.code);
                 }
-                (sent_to, last) = (None, Some(refusal.why));
+                sent_to = None;
+                last = Some(refusal.why);
             }
             self.tick().await;
         }
@@ -150,15 +152,21 @@ impl Pool {
 
     /// Returns the device that has the request.
     fn send(&mut self, volume: VolumeId, index: u64, extent: Extent, kind: Option<WriteKind<Payload>>) -> u32 {
-        let (map, operation, chunk) = (self.mdm.map(), OperationId(self.client.operations), chunk(index));
+        let map = self.mdm.map();
+        let operation = OperationId(self.client.operations);
+        let chunk = chunk(index);
         let config = &map.pgs[&map.pg_of(&map.volumes[&volume], chunk.index).unwrap()];
-        let (pg, epoch, primary, Extent { offset, length }) =
-            (config.pg, config.epoch, config.primary.unwrap().0, extent);
+        let pg = config.pg;
+        let epoch = config.epoch;
+        let primary = config.primary.unwrap().0;
+        let Extent { offset, length } = extent;
         let io = IoHeader { session: SessionId(1), session_sequence: 1, volume, pg, epoch, chunk, offset, length };
         let worker = self.worker(primary);
-        let (expires, to) = (LogTime(u64::MAX), ByteOffset(1 << 40));
+        let expires = LogTime(u64::MAX);
+        let to = ByteOffset(1 << 40);
         let token = Token { sdc: SDC, volume, expires, to, ..test_authorization().token().clone() };
-        let (cluster, process) = (token.cluster, token.process);
+        let cluster = token.cluster;
+        let process = token.process;
         let authorization =
             Authorization::new(token, cluster, SDC, process, volume, worker.env.auth_context()).unwrap();
         let request = worker.requests.add(PendingRequest {

@@ -51,7 +51,9 @@ impl Mdm {
         tree.retire_unused(&BTreeSet::from([head]));
         let (compression, rebuild, devices, pgs, deleted, first_pg_count, revision, map) = Default::default();
         let heads = BTreeMap::from([(VOLUME, head)]);
-        let (is_coded, expects_damage, capacities) = (true, false, BTreeMap::new());
+        let is_coded = true;
+        let expects_damage = false;
+        let capacities = BTreeMap::new();
         Self {
             scheme,
             is_coded,
@@ -90,7 +92,9 @@ impl Mdm {
             ..Default::default()
         };
         let pgs = (0..).zip(lists).map(pg).collect();
-        (self.pgs, self.first_pg_count, self.map) = (pgs, lists.len() as u32, None);
+        self.pgs = pgs;
+        self.first_pg_count = lists.len() as u32;
+        self.map = None;
     }
 
     pub(super) fn register(&mut self, member: Member) {
@@ -186,7 +190,8 @@ impl Mdm {
     }
 
     pub(super) fn set_compression(&mut self, compression: pb::Compression) {
-        (self.compression, self.map) = (compression, None);
+        self.compression = compression;
+        self.map = None;
     }
 
     pub(super) fn set_content_checks(&mut self, are_on: bool) {
@@ -195,7 +200,8 @@ impl Mdm {
     }
 
     pub(super) fn pause_rebuilds(&mut self, paused: bool) {
-        (self.rebuild.paused, self.map) = (paused, None);
+        self.rebuild.paused = paused;
+        self.map = None;
     }
 
     pub(super) fn is_compressed(&self) -> bool {

@@ -83,7 +83,8 @@ impl Sample {
         let mut regions = BTreeMap::new();
         if let Some(stripe) = pool.worker(1).store.named_stripes(chunk(WHOLE)).unwrap().first() {
             for n in devices {
-                let (store, id) = (&mut pool.worker(*n).store, stripe.coded.header.id());
+                let store = &mut pool.worker(*n).store;
+                let id = stripe.coded.header.id();
                 regions.insert(
                     (Region::Shard, *n),
                     [0, 1, 2].map(|at| store.place_of_shard_block(chunk(WHOLE), id, at).unwrap()).into(),
@@ -101,8 +102,10 @@ impl Sample {
     }
 
     fn regions_of(pool: &mut Pool, n: u32) -> [(Region, Vec<u64>); 6] {
-        let (geometry, disk) = (pool.worker(n).store.superblock().geometry, pool.disks[&n].0.clone());
-        let (front, units) = (geometry.front_bytes(), geometry.unit_offset(0)..geometry.unit_offset(geometry.units));
+        let geometry = pool.worker(n).store.superblock().geometry;
+        let disk = pool.disks[&n].0.clone();
+        let front = geometry.front_bytes();
+        let units = geometry.unit_offset(0)..geometry.unit_offset(geometry.units);
         // A record's data is not aligned in the journal.
         let mut with_data = |index, is_in: &dyn Fn(&u64) -> bool| {
             let find = |block| {
@@ -141,7 +144,8 @@ impl Sample {
     fn damaged(&self, region: Region, hit: Hit, harm: Harm) -> Pool {
         let Pool { disks, mdm, client, seal_age, now, ticks, .. } = &self.pool;
         let copy = |(n, (device, meta)): (&u32, &super::Disk)| {
-            let (device, offsets) = (device.after_power_loss(|_| [true; SECTORS]), &self.regions[&(region, *n)]);
+            let device = device.after_power_loss(|_| [true; SECTORS]);
+            let offsets = &self.regions[&(region, *n)];
             let nth = match hit {
                 Hit::One(only, nth) => (only == *n).then_some(nth),
                 Hit::Alike(nth) => Some(nth),
@@ -150,7 +154,9 @@ impl Sample {
             nth.and_then(|nth| offsets.get(nth)).into_iter().for_each(|offset| damage(&device, *offset, harm));
             (*n, (device, meta.crash(0)))
         };
-        let (disks, mut mdm, client) = (disks.iter().map(copy).collect(), mdm.clone(), client.clone());
+        let disks = disks.iter().map(copy).collect();
+        let mut mdm = mdm.clone();
+        let client = client.clone();
         mdm.expects_damage = true;
         Pool { disks, running: BTreeMap::new(), mdm, client, seal_age: *seal_age, now: *now, ticks: *ticks }
     }
@@ -158,7 +164,8 @@ impl Sample {
     /// Opens device `n` with what the MDM knows of it. Returns whether it is refused as lacking data.
     fn is_refused(&self, pool: &mut Pool, n: u32, if_incomplete: IfIncomplete) -> bool {
         let before = &self.pool.running[&n].worker;
-        let (registered, journal_groups) = (before.env.own.incarnation, before.store.stats().durable_groups);
+        let registered = before.env.own.incarnation;
+        let journal_groups = before.store.stats().durable_groups;
         let config = StoreConfig { registered, journal_groups, if_incomplete, ..store_config(n) };
         match pool.start_with(n, config) {
             Err(OpenError::Incomplete { .. }) => true,

@@ -111,12 +111,15 @@ impl Pool {
     fn start_with(&mut self, n: u32, config: StoreConfig) -> Result<(), OpenError> {
         let (device, meta) = self.disks[&n].clone();
         let (mut config, reports) = config_for(n as u8, Store::open(device, meta, config)?);
-        (config.opened_at, config.seal_age) = (MonotonicTime::from_start(self.now.since(Time(0))), self.seal_age);
+        config.opened_at = MonotonicTime::from_start(self.now.since(Time(0)));
+        config.seal_age = self.seal_age;
         let (configs, configs_persisted) =
             PersistedConfigs::new(config.opened.configs.clone(), PersistedTrees::new(config.opened.trees.clone()));
         let (sender, completions) = mpsc::unbounded_channel();
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
-        (worker.configs, worker.read_completions, worker.env.simulated_time) = (configs, sender, Some(self.now));
+        worker.configs = configs;
+        worker.read_completions = sender;
+        worker.env.simulated_time = Some(self.now);
         worker.connections.tap = Some(Vec::new());
         worker.scrub.comparisons.set_order(&worker.env, ComparisonOrder { all_settled: true, ..Default::default() });
         worker.links.simulate(HashMap::new());
@@ -168,12 +171,14 @@ impl Pool {
     }
 
     async fn tick(&mut self) {
-        (self.now, self.ticks) = (self.now.plus(TICK), self.ticks + 1);
+        self.now = self.now.plus(TICK);
+        self.ticks += 1;
         let revision = |it: &Worker| (it.env.own.device.0, it.env.counters.layers.borrow().trees_revision);
         let reported = Arc::new(self.workers().map(revision).collect::<HashMap<_, _>>());
         let members: Vec<Member> = self.workers().map(|worker| worker.env.own).collect();
         for member in &members {
-            let (now, n) = (self.now, member.device.0);
+            let now = self.now;
+            let n = member.device.0;
             for other in members.iter().filter(|other| *other != member) {
                 let request = self.worker(n).pgs.leases_mut().request(now, *other);
                 let there = &mut self.worker(other.device.0).pgs;
@@ -205,7 +210,8 @@ impl Pool {
         let mut quiet_rounds = 0;
         while quiet_rounds < 3 {
             quiet_rounds += 1;
-            let (map, mut messages) = (self.mdm.map(), Vec::new());
+            let map = self.mdm.map();
+            let mut messages = Vec::new();
             for Node { worker, completions, configs_persisted, reports } in self.running.values_mut() {
                 if worker.env.map.revision < map.revision {
                     worker.on_map(Arc::clone(&map));

@@ -45,7 +45,8 @@ impl Pool {
     /// Waits until all data is sealed, the pool is whole, and each holder has exactly the shards in use.
     pub(super) async fn settle(&mut self) {
         let is_tidy = |pool: &Self, report: &CodedPgReport| {
-            let (id, pg) = (PgId { pool: POOL, index: PgIndex(report.index) }, &pool.mdm.pgs[report.index as usize]);
+            let id = PgId { pool: POOL, index: PgIndex(report.index) };
+            let pg = &pool.mdm.pgs[report.index as usize];
             let shards = |n: &u32| pool.running[n].worker.store.usage(shard_pg(id)).local_blocks;
             (report.epoch, report.unsealed_blocks, report.dead_blocks) == (pg.epoch, 0, 0)
                 && pg.replica_device_ids.iter().all(|n| shards(n) == report.shard_blocks)

@@ -46,6 +46,7 @@ use snapshot_reference_model::{Layers, Volumes};
 use tokio::sync::mpsc;
 
 mod replica_fixture;
+mod scenarios;
 mod snapshot_reference_model;
 
 const CHUNKS: u64 = 6;
@@ -184,8 +185,12 @@ impl Pair {
         for (replica, peer) in [(0, members[1]), (1, members[0])] {
             for pg_id in [pg(0), pg(1)] {
                 let primary = Some(members[self.primary(pg_id)].device);
-                let (epoch, in_sync, volatility) = (self.epoch, members.to_vec(), self.volatility());
-                let (writeback, forced, needs_activation) = (self.writeback, false, false);
+                let epoch = self.epoch;
+                let in_sync = members.to_vec();
+                let volatility = self.volatility();
+                let writeback = self.writeback;
+                let forced = false;
+                let needs_activation = false;
                 let config = CoreConfig {
                     pg: pg_id,
                     epoch,
@@ -354,7 +359,8 @@ impl Pair {
     }
 
     fn write(&mut self, index: u64, blocks: BlockRange, tag: u32) {
-        let (id, pg_id) = (chunk(index), pg(index));
+        let id = chunk(index);
+        let pg_id = pg(index);
         let primary = self.primary(pg_id);
         let layer = self.volumes.as_ref().map_or(LayerId(0), |volumes| volumes.random_head(&mut self.random));
         let head = self.volumes.as_ref().map(|volumes| Head::layered(layer, Arc::new(volumes.tree.view(layer))));
@@ -448,8 +454,10 @@ impl Pair {
             copied.collect()
         };
         let history = self.history.iter().map(|(id, all)| (*id, writes(all))).collect();
-        let (epoch, first) = (Epoch(self.epoch.0 + 1), self.random.random_range(0..2));
-        let (writeback, volumes) = (self.writeback, self.volumes.clone());
+        let epoch = Epoch(self.epoch.0 + 1);
+        let first = self.random.random_range(0..2);
+        let writeback = self.writeback;
+        let volumes = self.volumes.clone();
         Self { writeback, volumes, ..Self::from_parts(random, replicas, epoch, first, self.operation, history) }
     }
 
@@ -466,7 +474,8 @@ impl Pair {
                     let read = read.expect("stored data is readable");
                     content.push((read.version, read.data));
                 }
-                let (theirs, own) = (content.pop().expect("two replicas"), content.pop().expect("two replicas"));
+                let theirs = content.pop().expect("two replicas");
+                let own = content.pop().expect("two replicas");
                 assert_eq!(own.0, theirs.0, "I4: chunk {index} has one version");
                 assert!(own.1 == theirs.1, "I4: chunk {index} is the same on both replicas");
                 tags.push(tagged::tags(&own.1));
@@ -502,97 +511,4 @@ fn sorted(operations: OperationSnapshot) -> Vec<String> {
     let mut all: Vec<_> = operations.entries.iter().map(|entry| format!("{entry:?}")).collect();
     all.sort_unstable();
     all
-}
-
-async fn run_scenario(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
-    let writeback = kind == Scenario::Writeback;
-    let mut pair = Pair::new(seed, kind);
-    pair.serve().await;
-    // Write enough that journal checkpoints have begun.
-    for index in 0..250 {
-        if index == 240 {
-            pair.first_snapshot();
-        }
-        pair.write(index % CHUNKS, BlockRange::new((index % 16) as u16 * 15, 15).expect("inside"), index as u32 + 1);
-        pair.run_until_idle().await;
-    }
-    for replica in &mut pair.replicas {
-        // With even seeds the caches hold about two changed rows, so writes also wait for checkpoints.
-        if seed.is_multiple_of(2) {
-            replica.worker.store.set_memory_budget(MemoryBudget::of(8 << 10));
-        }
-        replica.device.set_manual(true);
-        replica.meta.set_manual(true);
-    }
-    pair.fault = fault;
-    if let Some(InjectedFault::Lie(disk_bug)) = fault {
-        pair.replicas[1].device.set_durability_bug(disk_bug);
-    }
-    let (mut power_losses, mut last) = (0, pair.boundary());
-    while power_losses < POWER_LOSSES {
-        pair.random_action().await;
-        if power_losses >= POWER_LOSSES / 2 && pair.merged == 0 {
-            pair.force_merge().await;
-        }
-        if pair.boundary() == std::mem::replace(&mut last, pair.boundary()) {
-            continue;
-        }
-        power_losses += 1;
-        let mut after = pair.after_power_loss();
-        after.serve().await;
-        after.check().await;
-        // The restarted replicas must accept new writes.
-        (0..CHUNKS).for_each(|index| after.write(index, BlockRange::new(7, 9).expect("inside"), 77));
-        after.run_until_idle().await;
-        assert!(after.history.values().all(|writes| writes.last().is_some_and(|write| write.answered)));
-        if writeback {
-            [pg(0), pg(1)].into_iter().for_each(|pg_id| after.flush(pg_id));
-            after.run_until_idle().await;
-            assert!(after.flushes.is_empty(), "a FLUSH hangs");
-        }
-        after.check().await;
-    }
-    pair.run_until_idle().await;
-    assert!(pair.history.values().flatten().all(|write| write.answered) && pair.flushes.is_empty(), "nothing hangs");
-    assert!(
-        pair.replicas.iter().all(|replica| replica.worker.store.stats().checkpoints > 0),
-        "the journals were checkpointed"
-    );
-    assert!(kind != Scenario::Layers || pair.merged > 0, "no replica has merged anything");
-}
-
-fn run(seed: u64, kind: Scenario, fault: Option<InjectedFault>) {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    runtime.block_on(tokio::task::LocalSet::new().run_until(run_scenario(seed, kind, fault)));
-}
-
-#[test]
-fn power_loss_at_both_replicas_loses_no_acknowledged_write_and_leaves_them_equal() {
-    let given = pflex_proto::test_seed::seed_from_env();
-    for seed in given.map_or(vec![2, rand::random()], |seed| vec![seed]) {
-        println!("PFLEX_SEED={seed}");
-        run(seed, Scenario::Sync, None);
-        run(seed, Scenario::Writeback, None);
-        run(seed, Scenario::Layers, None);
-    }
-    // With this seed no snapshot layers are merged by chance, so the test has to force a merge.
-    run(14_268_808_555_332_269_055, Scenario::Layers, None);
-    // With this seed a snapshot is taken while writes wait for a reservation, and zeros overwrite them.
-    run(13_140_256_218_999_812_031, Scenario::Layers, None);
-}
-
-#[test]
-fn lying_disks_and_altered_writes_are_detected() {
-    for (kind, fault) in [
-        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::WriteDurable)),
-        (Scenario::Sync, InjectedFault::Lie(DurabilityBug::Sync)),
-        (Scenario::Sync, InjectedFault::Altered),
-        (Scenario::Writeback, InjectedFault::Lie(DurabilityBug::WriteDurable)),
-        (Scenario::Writeback, InjectedFault::NoFlush),
-        (Scenario::Layers, InjectedFault::Lie(DurabilityBug::WriteDurable)),
-        (Scenario::Layers, InjectedFault::Altered),
-    ] {
-        let noticed = (1..=4).any(|seed| std::panic::catch_unwind(|| run(seed, kind, Some(fault))).is_err());
-        assert!(noticed, "{fault:?} is not detected in scenario {kind:?}");
-    }
 }

@@ -178,7 +178,8 @@ impl Pair {
 impl Layers {
     pub(super) fn put(&mut self, write: &Write) {
         let layer = self.0.entry(write.layer).or_insert_with(|| vec![None; 256]);
-        let (first, count) = (usize::from(write.blocks.first()), usize::from(write.blocks.count()));
+        let first = usize::from(write.blocks.first());
+        let count = usize::from(write.blocks.count());
         layer[first..first + count].fill(Some(write.tag));
     }
 

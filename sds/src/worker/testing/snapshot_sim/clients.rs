@@ -118,7 +118,8 @@ impl Clients {
     /// Checks snapshot consistency: the snapshot has every write acknowledged before the command, or before an included
     /// write was issued.
     pub(super) fn check_snapshot(&mut self, closed: &BTreeMap<VolumeId, Content>) -> CheckResult {
-        let (mut last_in, mut first_out) = (0, u64::MAX);
+        let mut last_in = 0;
+        let mut first_out = u64::MAX;
         for ((volume, content), cell) in closed.iter().flat_map(|volume| (0..CELLS).map(move |cell| (volume, cell))) {
             let mut all = self.history(*volume, cell).clone();
             let open = self.open_at(*volume, cell).filter(|open| open.writes);
@@ -254,7 +255,8 @@ impl World {
 
     /// Reads a volume's content from the stores. Fails if the replicas differ (layer rule L7).
     pub(super) fn stored(&mut self, volume: Volume) -> Result<Content, String> {
-        let (view, mut content) = (self.view_of(volume), [0; CELLS]);
+        let view = self.view_of(volume);
+        let mut content = [0; CELLS];
         for (cell, value) in content.iter_mut().enumerate() {
             let (stack, block, nodes) = self.locate(volume, cell);
             let read = |node: &usize| value_of(&self.nodes.all[*node].read(&view, stack, block)?);
@@ -290,8 +292,8 @@ impl World {
                 let stack = self.nodes.all[nodes[0]].worker.store.stack(stack).unwrap();
                 let differences =
                     stack.map_or(0, |stack| stack.differences(&self.view_of(volume), &self.view_of(*base))[0]);
-                let (is_listed, differs) =
-                    (differences >> block.first() & 1 == 1, content[cell] != self.clients.content(*other)[cell]);
+                let is_listed = differences >> block.first() & 1 == 1;
+                let differs = content[cell] != self.clients.content(*other)[cell];
                 // A volume move may rewrite the first block of a chunk.
                 if is_listed != differs && (differs || block.first() > 0) {
                     return Err(format!(

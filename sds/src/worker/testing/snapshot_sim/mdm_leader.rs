@@ -140,8 +140,10 @@ impl Leader {
             from.insert(id, volume.head);
             self.volumes.insert(id, Volume { head, ..volume });
         }
-        let (since, primaries) = (self.map.revision.0 + 1, self.pgs.iter().map(Pg::primary).collect());
-        let (step, answers) = (CutStep::Prepare, BTreeSet::new());
+        let since = self.map.revision.0 + 1;
+        let primaries = self.pgs.iter().map(Pg::primary).collect();
+        let step = CutStep::Prepare;
+        let answers = BTreeSet::new();
         self.barrier = Some(Barrier { purpose, since, from, void: false, failed: false, primaries, step, answers });
     }
 
@@ -240,7 +242,8 @@ impl World {
         if !self.leader.is_idle() || !self.extents.is_idle() || self.clients.has_invisible_write() {
             return;
         }
-        let (leader, random) = (&mut self.leader, &mut self.random);
+        let leader = &mut self.leader;
+        let random = &mut self.random;
         let volumes = leader.volumes.iter().filter(|(id, _)| Some(**id) != leader.plain);
         let (id, volume) = volumes.clone().map(|(id, volume)| (*id, *volume)).choose(random).unwrap();
         let writable: Vec<VolumeId> =
@@ -272,7 +275,8 @@ impl World {
                 let snapshots = leader.volumes.iter().filter(|(_, row)| row.origin == Some(id));
                 let (snapshots, closed): (Vec<VolumeId>, _) = snapshots.map(|(id, row)| (*id, row.head)).unzip();
                 leader.last_id += 1;
-                let (to_tree, volumes) = (VtreeId(leader.last_id), [vec![id], snapshots].concat());
+                let to_tree = VtreeId(leader.last_id);
+                let volumes = [vec![id], snapshots].concat();
                 let moving = Move {
                     to_tree,
                     to_pool: POOL,
@@ -326,7 +330,8 @@ impl World {
         }
         if barrier.void || barrier.failed {
             if self.random.random_ratio(1, 60) {
-                let (purpose, volumes) = (barrier.purpose, barrier.from.keys().copied().collect());
+                let purpose = barrier.purpose;
+                let volumes = barrier.from.keys().copied().collect();
                 self.leader.begin_attempt(purpose, volumes);
                 self.publish();
             }
@@ -381,7 +386,8 @@ impl World {
             match purpose {
                 BarrierPurpose::Snapshots => leader.finished.push("snapshot"),
                 BarrierPurpose::Restore(snapshot) => {
-                    let (size, head) = (leader.volumes[&snapshot].size, leader.grow(leader.volumes[&snapshot]));
+                    let size = leader.volumes[&snapshot].size;
+                    let head = leader.grow(leader.volumes[&snapshot]);
                     leader.volumes.insert(id, Volume { head, size, ..volume });
                     self.clients.replace(id, 0, content, self.clients.content(snapshot))?;
                     self.extents.copy(snapshot, id);

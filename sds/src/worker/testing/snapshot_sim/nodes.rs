@@ -85,7 +85,8 @@ impl Node {
         let (sender, fetched) = mpsc::unbounded_channel();
         let mut worker = Worker::new(config, Arc::default(), mpsc::channel(1).1);
         let rows_deleted = set_grace(&mut worker, if index == KEEPS_STALE { RESTORE_GRACE } else { Duration::ZERO });
-        (worker.configs, worker.read_completions) = (configs, sender);
+        worker.configs = configs;
+        worker.read_completions = sender;
         worker.env.simulated_time = Some(now);
         worker.requests.skips_recall = scenario.bug == Some(Bug::NoRecall);
         worker.connections.tap = Some(Vec::new());
@@ -239,7 +240,8 @@ impl World {
             self.nodes.tick(index);
         }
         let is_present = self.nodes.is_present(index);
-        let (node, random) = (&mut self.nodes.all[index], &mut self.random);
+        let node = &mut self.nodes.all[index];
+        let random = &mut self.random;
         node.worker.settle();
         if is_present && node.worker.env.map.revision < self.leader.map.revision && random.random_ratio(1, 3) {
             node.worker.on_map(Arc::clone(&self.leader.map));

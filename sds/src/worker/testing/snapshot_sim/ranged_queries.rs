@@ -53,10 +53,13 @@ fn query(worker: &mut Worker, id: VolumeId, since: Option<VolumeId>, limit: u32)
     let Worker { env, store, pgs, heads, .. } = worker;
     let volume = env.map.volumes.get(&id)?;
     let chunk = ChunkId { vtree: volume.vtree, layer: volume.layer, index: ChunkIndex(0) };
-    let (session, pg) = (SessionId(1), env.map.pg_of(volume, chunk.index)?);
+    let session = SessionId(1);
+    let pg = env.map.pg_of(volume, chunk.index)?;
     let io = IoHeader { session, session_sequence: 1, volume: id, pg, epoch: Epoch(1), chunk, offset: 0, length: 1 };
     let token = Token { sdc: SDC, volume: id, expires: LogTime(u64::MAX), ..test_authorization().token().clone() };
-    let (cluster, process, now) = (token.cluster, token.process, env.auth_context());
+    let cluster = token.cluster;
+    let process = token.process;
+    let now = env.auth_context();
     let authorization = Authorization::new(token, cluster, SDC, process, id, now).ok()?;
     authorization.check_io(&io, IoIntent::Read, now).ok()?;
     since.map_or(Ok(()), |since| check_comparable(env, heads, &io, since)).ok()?;
@@ -71,6 +74,7 @@ fn query(worker: &mut Worker, id: VolumeId, since: Option<VolumeId>, limit: u32)
 /// Whether the per-chunk request would report any block. `false` for a volume without snapshots, which has no view.
 fn differs(worker: &mut Worker, chunk: ChunkId, volume: VolumeId, since: Option<VolumeId>) -> bool {
     let base = since.and_then(|since| worker.heads.view(since)).unwrap_or_default();
-    let (view, stack) = (worker.heads.view(volume), worker.store.stack(chunk).unwrap());
+    let view = worker.heads.view(volume);
+    let stack = worker.store.stack(chunk).unwrap();
     view.zip(stack).is_some_and(|(view, stack)| stack.differences(&view, &base) != [0; BLOCK_WORDS])
 }

@@ -87,7 +87,9 @@ pub(super) const fn connection_of(sdc: SdcId) -> ConnectionId {
 fn admit(worker: &mut Worker, io: IoHeader, (sdc, id, low_water): Origin, action: &Action) -> Option<()> {
     let expires = LogTime(u64::MAX);
     let token = Token { sdc, volume: io.volume, expires, to: ByteOffset(SIZE), ..test_authorization().token().clone() };
-    let (cluster, process, now) = (token.cluster, token.process, worker.env.auth_context());
+    let cluster = token.cluster;
+    let process = token.process;
+    let now = worker.env.auth_context();
     let authorization = Authorization::new(token, cluster, sdc, process, io.volume, now).ok()?;
     let content = match action {
         Action::Read => None,

@@ -286,7 +286,10 @@ impl Files {
             tracing::warn!(%path, %error, "cannot unshare reflinked blocks; overwrites may run out of space");
         }
         let data_bytes = data.seek(SeekFrom::End(0))?;
-        let (mut front, mut durable_front, mut front_bytes, mut direct) = (None, None, 0, data_direct);
+        let mut front = None;
+        let mut durable_front = None;
+        let mut front_bytes = 0;
+        let mut direct = data_direct;
         if let Some(path) = &config.journal_path {
             let mut file = OpenOptions::new().read(true).write(true).open(path)?;
             keep_access_time(&file);
@@ -294,7 +297,9 @@ impl Files {
             // The data file was unlocked, so only an in-flight write of a killed process can hold the journal's lock.
             wait_for_release(|| lock(&durable))?;
             front_bytes = file.seek(SeekFrom::End(0))?;
-            (front, durable_front, direct) = (Some(file), Some(durable), front_direct);
+            front = Some(file);
+            durable_front = Some(durable);
+            direct = front_direct;
         }
         // A killed process may have left writes in the page cache or the disk's cache. Make them durable, because later
         // changes may depend on what is read from here on.
@@ -335,7 +340,8 @@ impl Files {
     }
 
     fn execute(&self, op: Op) -> Outcome {
-        let (kind, (offset, length)) = (op.kind(), op.extent());
+        let kind = op.kind();
+        let (offset, length) = op.extent();
         self.perform(op).map_err(|error| DeviceError::io(kind, offset, length, &error))
     }
 

@@ -6,7 +6,8 @@ use crate::device::testing::cached_bytes;
 /// Opens a device on which every read through the page cache fails, as beside a bad sector.
 fn open_with_failing_cache(config: &FileConfig) -> FileDevice {
     let write_only = |path| OpenOptions::new().write(true).open(path).unwrap();
-    let (data, front) = (write_only(&config.path), config.journal_path.as_ref().map(write_only));
+    let data = write_only(&config.path);
+    let front = config.journal_path.as_ref().map(write_only);
     FileDevice::start(Files { data, front, ..Files::open(config).unwrap() }).unwrap()
 }
 

@@ -62,7 +62,8 @@ impl Smartctl {
         command.args(["--json", "--health", "--attributes", "--log=error"]).arg(disk.node());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
         let child = self.unfinished.insert(command.spawn().map_err(failed)?);
-        let (mut pipe, mut output) = (child.stdout.take().expect("it is piped").take(MAX_OUTPUT_BYTES), Vec::new());
+        let mut pipe = child.stdout.take().expect("it is piped").take(MAX_OUTPUT_BYTES);
+        let mut output = Vec::new();
         let reading = async {
             pipe.read_to_end(&mut output).await?;
             drop(pipe);

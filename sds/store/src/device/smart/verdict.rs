@@ -51,7 +51,9 @@ impl Verdict {
         let Ok(json) = serde_json::from_slice::<Value>(output) else {
             return Self::unknown("smartctl printed no JSON; it needs release 7.0 or later");
         };
-        let (failures, warnings, wear_percent) = (failures(&json), warnings(&json), wear_percent(&json));
+        let failures = failures(&json);
+        let warnings = warnings(&json);
+        let wear_percent = wear_percent(&json);
         let worn = wear_percent.filter(|percent| *percent >= WORN_PERCENT);
         let health = match json["smart_status"]["passed"].as_bool() {
             _ if !failures.is_empty() => DiskHealth::Failing,
@@ -70,7 +72,8 @@ impl Verdict {
 }
 
 fn failures(json: &Value) -> Vec<String> {
-    let (status, bits) = (&json["smart_status"], nvme_warning(json));
+    let status = &json["smart_status"];
+    let bits = nvme_warning(json);
     let mut found: Vec<_> = NVME_FAILURES.iter().filter(|(bit, _)| bits & bit != 0).map(|it| it.1.to_owned()).collect();
     found.extend(scsi_exception(json).filter(|_| !is_scsi_warning(json)));
     // Other attributes than the prefailure ones only measure age or temperature.

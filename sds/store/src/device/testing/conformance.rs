@@ -121,7 +121,8 @@ fn direct_and_buffered_io_are_coherent(device: &Arc<dyn Device>) {
                     .expect("a write succeeds");
             };
             for round in 0..25_u8 {
-                let (large, small) = (round * 2 + 1, round * 2 + 2);
+                let large = round * 2 + 1;
+                let small = round * 2 + 2;
                 let start = base + (worker + u64::from(round % 2) * 4) * LARGE as u64;
                 let block = start + u64::from(round) * 4096;
                 write(start, large, LARGE);
@@ -190,7 +191,9 @@ mod tests {
     #[test]
     fn a_crash_keeps_what_was_synced_and_may_lose_the_rest() {
         let mut random = rand_chacha::ChaCha8Rng::seed_from_u64(1);
-        let (mut lost, mut kept, mut torn) = (0, 0, 0);
+        let mut lost = 0;
+        let mut kept = 0;
+        let mut torn = 0;
         for _ in 0..50 {
             let device = MemoryDevice::new(1 << 20);
             let write = |offset, byte| {

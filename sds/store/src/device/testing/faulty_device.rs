@@ -86,7 +86,8 @@ impl Device for FaultyDevice {
     }
 
     fn submit(&self, op: Op, done: Completion) {
-        let (kind, (offset, length)) = (op.kind(), op.extent());
+        let kind = op.kind();
+        let (offset, length) = op.extent();
         let error =
             DeviceError::Io { kind, offset, length, error: std::io::ErrorKind::Other, message: "injected".into() };
         match self.next_fault(&op) {

@@ -121,7 +121,8 @@ impl MemoryDevice {
     /// Simulates a power loss. This device stops responding, and the returned one holds what survived.
     pub fn crash(&self, random: &mut impl Rng) -> Arc<Self> {
         let survivor = self.after_power_loss(|_| {
-            let (all, none) = (random.random_ratio(1, 3), random.random_ratio(1, 3));
+            let all = random.random_ratio(1, 3);
+            let none = random.random_ratio(1, 3);
             let mut kept = [all; SECTORS];
             kept.iter_mut().for_each(|kept| *kept = *kept || (!none && random.random()));
             kept
@@ -308,12 +309,14 @@ impl State {
 
     /// Fills a zeroed `buffer`. It visits only written pages, because each open reads the mostly empty journal.
     fn read(&self, offset: u64, buffer: &mut [u8]) {
-        let (end, page_bytes) = (offset + buffer.len() as u64, ALIGNMENT as u64);
+        let end = offset + buffer.len() as u64;
+        let page_bytes = ALIGNMENT as u64;
         let pages = offset / page_bytes..end.div_ceil(page_bytes);
         // The visible pages come last, and so replace the durable ones.
         for (page, content) in self.durable.range(pages.clone()).chain(self.visible.range(pages)) {
             let start = *page * page_bytes;
-            let (from, to) = (start.max(offset), (start + page_bytes).min(end));
+            let from = start.max(offset);
+            let to = (start + page_bytes).min(end);
             let wanted = &content[(from - start) as usize..(to - start) as usize];
             buffer[(from - offset) as usize..(to - offset) as usize].copy_from_slice(wanted);
         }
@@ -324,7 +327,8 @@ impl State {
         let mut done = 0;
         while done < bytes.len() {
             let at = offset + done as u64;
-            let (page, inside) = (at / ALIGNMENT as u64, (at % ALIGNMENT as u64) as usize);
+            let page = at / ALIGNMENT as u64;
+            let inside = (at % ALIGNMENT as u64) as usize;
             let length = (ALIGNMENT - inside).min(bytes.len() - done);
             let mut content = self.page(page).cloned().unwrap_or_else(|| Arc::new([0; ALIGNMENT]));
             Arc::make_mut(&mut content)[inside..inside + length].copy_from_slice(&bytes[done..done + length]);

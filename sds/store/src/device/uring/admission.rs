@@ -80,7 +80,9 @@ mod tests {
 
     #[test]
     fn the_cache_is_used_for_a_small_working_set_and_a_stream_but_not_for_a_large_disk() {
-        let (mut policy, mut random, mut position) = (Admission::new(), StdRng::seed_from_u64(1), 1 << 32);
+        let mut policy = Admission::new();
+        let mut random = StdRng::seed_from_u64(1);
+        let mut position = 1 << 32;
         assert_eq!(admitted_percent(&mut policy, || random.random_range(0..50_000)), 100);
         assert_eq!(admitted_percent(&mut policy, || random.random_range(0..1 << 31)), 1);
         let next = || {

@@ -58,7 +58,8 @@ mod tests {
             buffer.resize(ALIGNMENT, fill);
             buffers.share(buffer)
         };
-        let (first, kept) = (read(1), read(2));
+        let first = read(1);
+        let kept = read(2);
         let address = first.as_ptr();
         drop(first);
         assert_eq!(read(3).as_ptr(), address);

@@ -54,7 +54,8 @@ impl UringDevice {
     pub(super) fn new(threads: Arc<FileDevice>) -> io::Result<Self> {
         let mut files = threads.ring_files()?;
         files.journal = files.journal.filter(|journal| threads.is_direct() && writes_without_waiting(journal));
-        let (queue, admissions) = (Queue::new(files)?, [Admission::new(), Admission::new()]);
+        let queue = Queue::new(files)?;
+        let admissions = [Admission::new(), Admission::new()];
         Ok(Self { state: Mutex::new(State { queue, admissions, buffers: Buffers::default() }), threads })
     }
 
@@ -150,7 +151,8 @@ impl Device for UringDevice {
         let Some(file_offset) = self.file_offset(offset, length).filter(|_| !state.queue.is_full()) else {
             return Started::Refused;
         };
-        let (is_direct, mut buffer) = (state.is_direct(tag.kind, offset, length), state.buffers.take(length));
+        let is_direct = state.is_direct(tag.kind, offset, length);
+        let mut buffer = state.buffers.take(length);
         let is_hit = !is_direct && {
             buffer.resize(length, 0);
             self.threads.try_read(offset, &mut buffer)

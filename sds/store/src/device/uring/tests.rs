@@ -28,7 +28,8 @@ fn kernel_refuses() -> bool {
 
 /// Returns a completion and a receiver for its outcome and for whether it ran on this thread.
 fn completion() -> (Completion, oneshot::Receiver<(Outcome, bool)>) {
-    let ((sender, receiver), here) = (oneshot::channel(), thread::current().id());
+    let (sender, receiver) = oneshot::channel();
+    let here = thread::current().id();
     (Box::new(move |outcome| drop(sender.send((outcome, thread::current().id() == here)))), receiver)
 }
 
@@ -103,7 +104,8 @@ async fn a_first_read_leaves_nothing_in_the_page_cache_and_a_second_one_is_cache
         return;
     }
     run(&*threads, Op::Write { offset: FRONT, data: vec![vec![7; 1 << 20].into()] }).unwrap();
-    let (device, offset) = (threads.with_uring().unwrap(), FRONT + 40_960);
+    let device = threads.with_uring().unwrap();
+    let offset = FRONT + 40_960;
     for is_repeated in [false, true] {
         device.try_read(offset, &mut [0; ALIGNMENT]);
         let (outcome, _) = drive(&*device, submit(&*device, Op::Read { offset, length: ALIGNMENT })).await.unwrap();
@@ -156,7 +158,8 @@ async fn a_dropped_queue_waits_for_the_kernel_to_finish_with_its_buffers() {
     }
     let (reader, mut writer) = io::pipe().unwrap();
     let files = Files { cached: OwnedFd::from(reader).into(), direct: None, journal: None };
-    let (mut queue, (done, mut outcome)) = (Queue::new(files).unwrap(), completion());
+    let mut queue = Queue::new(files).unwrap();
+    let (done, mut outcome) = completion();
     queue.push_read(first_byte(done), aligned_capacity(1));
     assert!(queue.poll_finished(&mut Context::from_waker(Waker::noop())).is_none());
     let slow_disk = thread::spawn(move || {

@@ -34,7 +34,8 @@ impl Writer {
     /// Runs one round. Returns `false` if no segment can be cleaned.
     fn clean(&mut self) -> Result<bool, Failure> {
         let mut changes = Changes::default();
-        let (mut record_bytes, mut entry_bytes) = (0, 0);
+        let mut record_bytes = 0;
+        let mut entry_bytes = 0;
         for victim in self.segments.victims(ROUND_SEGMENTS) {
             let mut moved = match self.read_live(victim) {
                 Ok(moved) => moved,
@@ -46,7 +47,8 @@ impl Writer {
                 }
             };
             let (records, entries) = moved.sizes();
-            (record_bytes, entry_bytes) = (record_bytes + records, entry_bytes + entries);
+            record_bytes += records;
+            entry_bytes += entries;
             if heap::segments_for(record_bytes) + manifest::segments_for(entry_bytes) > self.segments.free() {
                 break;
             }
@@ -60,7 +62,8 @@ impl Writer {
 
     /// Reads the records of a segment that the directory refers to.
     fn read_live(&self, segment: u32) -> Result<Changes, DeviceError> {
-        let (area, start) = (&self.shared.area, start_of(segment));
+        let area = &self.shared.area;
+        let start = start_of(segment);
         // If one block is unreadable, the records may still be readable one by one.
         let content = area.read(start, SEGMENT).unwrap_or_default();
         let tables = self.shared.tables();

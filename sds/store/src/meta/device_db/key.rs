@@ -29,7 +29,8 @@ impl Key {
             return None;
         }
         let (head, rest) = key.split_at(head_bytes(key.len()));
-        let (mut group, mut tail) = ([0; 16], [0; TAIL_BYTES]);
+        let mut group = [0; 16];
+        let mut tail = [0; TAIL_BYTES];
         group[0] = table as u8;
         group[1..=head.len()].copy_from_slice(head);
         group[LENGTH_AT] = key.len() as u8;
@@ -40,7 +41,8 @@ impl Key {
     /// Returns a key that precedes all of a table's rows from `key` on.
     pub(super) fn before(table: Table, key: &[u8]) -> Self {
         let mut group = [0; 16];
-        (group[0], group[1]) = (table as u8, key.first().copied().unwrap_or(0));
+        group[0] = table as u8;
+        group[1] = key.first().copied().unwrap_or(0);
         Self { group: u128::from_be_bytes(group), tail: 0 }
     }
 

@@ -45,18 +45,21 @@ impl Manifest {
     pub(super) fn replay(area: &Area, anchor: &Anchor) -> Result<(Self, Tables), String> {
         let unreadable = |number| format!("both copies of block {number} of its manifest are unreadable");
         let ordinals = anchor.first / SEGMENT_BLOCKS..anchor.end.div_ceil(SEGMENT_BLOCKS);
-        let (mut segments, mut segment) = (VecDeque::new(), anchor.last_segment);
+        let mut segments = VecDeque::new();
+        let mut segment = anchor.last_segment;
         for number in ordinals.clone().rev().map(|ordinal| ordinal * SEGMENT_BLOCKS) {
             segments.push_front(segment);
             let block = read_block(area, anchor.salt, segment, number).ok_or_else(|| unreadable(number))?;
             segment = Block::decode(&block, anchor.salt, number).ok_or_else(|| unreadable(number))?.previous;
         }
-        let (mut tables, mut commit) = (Tables::default(), Vec::new());
+        let mut tables = Tables::default();
+        let mut commit = Vec::new();
         for (ordinal, &segment) in ordinals.zip(&segments) {
             let half = area.read(start_of(segment), HALF).unwrap_or_default();
             let start = ordinal * SEGMENT_BLOCKS;
             for number in start.max(anchor.first)..(start + SEGMENT_BLOCKS).min(anchor.end) {
-                let (at, copy) = ((number - start) as usize * ALIGNMENT, &mut None);
+                let at = (number - start) as usize * ALIGNMENT;
+                let copy = &mut None;
                 let block = half.get(at..at + ALIGNMENT).and_then(|block| Block::decode(block, anchor.salt, number));
                 let block = block.or_else(|| {
                     Block::decode(copy.insert(read_block(area, anchor.salt, segment, number)?), anchor.salt, number)
@@ -103,7 +106,8 @@ impl Manifest {
                     break;
                 }
             }
-            let (address, blocks) = (start_of(anchor.last_segment) + at * ALIGNMENT as u64, Bytes::from(blocks));
+            let address = start_of(anchor.last_segment) + at * ALIGNMENT as u64;
+            let blocks = Bytes::from(blocks);
             area.write(address, blocks.clone())?;
             planted!(SingleManifest => continue);
             area.write(address + HALF as u64, blocks)?;
@@ -138,7 +142,9 @@ impl<'a> Block<'a> {
         if stored != (crc32c::crc32c_append(salt, &block[4..]), number) {
             return None;
         }
-        let (previous, ends_commit, length) = (reader.get().ok()?, reader.get().ok()?, reader.get::<u16>().ok()?);
+        let previous = reader.get().ok()?;
+        let ends_commit = reader.get().ok()?;
+        let length = reader.get::<u16>().ok()?;
         Some(Self { previous, ends_commit, payload: reader.take(length.into()).ok()? })
     }
 }

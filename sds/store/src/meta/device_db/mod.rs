@@ -166,7 +166,8 @@ impl DeviceDb {
     }
 
     fn start(writer: Writer, server: Option<&Arc<dyn MetaStore>>) -> Result<Arc<Self>, OpenError> {
-        let (executor, shared) = (Executor::start(server)?, Arc::clone(&writer.shared));
+        let executor = Executor::start(server)?;
+        let shared = Arc::clone(&writer.shared);
         Ok(Arc::new(Self { executor, shared, writer: Arc::new(Mutex::new(writer)) }))
     }
 
@@ -227,7 +228,8 @@ impl MetaStore for DeviceDb {
 impl Shared {
     fn new(uuid: DeviceUuid, salt: u32, area: Area, tables: Tables) -> Arc<Self> {
         let (inline_bytes, catalog_bytes, resident_bytes) = Default::default();
-        let (tables, timer) = (RwLock::new(tables), ReadTimer::default());
+        let tables = RwLock::new(tables);
+        let timer = ReadTimer::default();
         let shared = Self { uuid, salt, area, tables, timer, inline_bytes, catalog_bytes, resident_bytes };
         shared.publish_sizes(&shared.tables());
         Arc::new(shared)

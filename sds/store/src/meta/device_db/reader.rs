@@ -46,7 +46,8 @@ impl RowPlace {
 impl DeviceDb {
     /// Finds a row without waiting for a commit. `None` if only [`Shared::get`] can read it now.
     pub(crate) fn place_of(&self, table: Table, key: &[u8]) -> Option<RowPlace> {
-        let (key, area) = (Key::new(table, key)?, &self.shared.area);
+        let key = Key::new(table, key)?;
+        let area = &self.shared.area;
         let tables = self.shared.tables.try_read().ok()?;
         let at = tables.directory.get(key).filter(|at| !at.has_more())?;
         Some(RowPlace { key, part: (at, area.generation(at.address())), offset: area.offset(at.address()) })

@@ -79,14 +79,16 @@ impl Tables {
         while reader.remaining() > 0 {
             match reader.get()? {
                 tag @ (INLINE | INLINE_DELETED) => {
-                    let (table, length): (u8, u8) = (reader.get()?, reader.get()?);
+                    let table: u8 = reader.get()?;
+                    let length: u8 = reader.get()?;
                     let key = reader.take(length.into())?.to_vec();
                     let length = (tag == INLINE).then(|| reader.get::<u32>()).transpose()?;
                     let value = length.map(|length| reader.take(length as usize)).transpose()?;
                     self.set_inline((table, key), value.map(<[u8]>::to_vec));
                 }
                 LOCATIONS => {
-                    let (group, count) = (u128::from_be_bytes(reader.get()?), reader.get::<u16>()?);
+                    let group = u128::from_be_bytes(reader.get()?);
+                    let count = reader.get::<u16>()?;
                     for [tail, location] in
                         reader.take(usize::from(count) * LOCATION_BYTES)?.as_chunks().0.as_chunks().0
                     {

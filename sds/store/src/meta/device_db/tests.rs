@@ -150,10 +150,12 @@ impl World {
 
     /// Commits a batch, checks every power cut during it, and sometimes continues from one.
     fn commit_with_power_cuts(&mut self) {
-        let (model_before, batch) = (self.model.after_power_loss(0), self.any_batch());
+        let model_before = self.model.after_power_loss(0);
+        let batch = self.any_batch();
         self.tap.state.lock().unwrap().images = Some(Vec::new());
         self.commit(batch);
-        let (before, after) = (content(model_before.as_ref()), content(self.model.as_ref()));
+        let before = content(model_before.as_ref());
+        let after = content(self.model.as_ref());
         assert!(content(self.db.as_ref()) == after, "reads see the commit");
         let durable = self.open(self.tap.device.after_power_loss(|_| [false; SECTORS])).unwrap();
         assert!(content(durable.as_ref()) == after, "the commit is durable");
@@ -195,7 +197,8 @@ fn overwrite(device: &MemoryDevice, offset: u64, byte: u8) {
 
 /// Asserts that only rows in the heap differ from the model, and that they read as empty. Returns their number.
 fn damaged_rows(db: &dyn MetaStore, model: &dyn MetaStore) -> usize {
-    let (found, expected) = (content(db), content(model));
+    let found = content(db);
+    let expected = content(model);
     assert_eq!(found.len(), expected.len(), "no row is missing");
     let mut unordered = Vec::new();
     let mut add = |key: &[u8], row: &[u8]| {
@@ -336,7 +339,8 @@ fn the_threads_commit_in_order_while_rows_are_read() {
     let (sender, receiver) = std::sync::mpsc::channel();
     for number in 0..300 {
         let batch = world.any_batch();
-        let (committed, read) = (sender.clone(), sender.clone());
+        let committed = sender.clone();
+        let read = sender.clone();
         db.commit(UUID, batch.clone(), Box::new(move |result| committed.send(result.is_ok()).unwrap()));
         commit_blocking(world.model.as_ref(), UUID, batch).unwrap();
         let is_whole = move |row: Result<Option<Vec<u8>>, _>| read.send(row.is_ok_and(|row| row != Some(Vec::new())));

@@ -127,7 +127,8 @@ impl Writer {
             };
             rows.push((Table::Index, key, row));
         }
-        let (mut changes, tables) = (Changes::default(), self.shared.tables());
+        let mut changes = Changes::default();
+        let tables = self.shared.tables();
         for (table, range) in batch.deleted {
             let inline = tables.inline_from(table, &range.start).take_while(|(key, _)| **key < range.end);
             changes.inline.extend(inline.map(|(key, _)| ((table as u8, key.clone()), None)));
@@ -156,7 +157,8 @@ impl Writer {
     fn plan_sweep(&mut self, entry_bytes: usize) -> (SweepStep, usize) {
         let Anchor { end, sweep_start, sweep_cursor, .. } = self.anchor;
         let tables = self.shared.tables();
-        let (inline, directory) = (tables.inline_bytes(), tables.directory.encoded_bytes());
+        let inline = tables.inline_bytes();
+        let directory = tables.directory.encoded_bytes();
         let blocks = ((inline + directory) / 4 * 5 / PAYLOAD_BYTES) as u64;
         let begins = sweep_cursor.is_none() && end - sweep_start > blocks + MIN_SWEEP_BLOCKS;
         let changed = (std::mem::take(&mut self.unswept_bytes) / LOCATION_BYTES).max(entry_bytes / MAX_LOCATION_BYTES);
@@ -171,9 +173,11 @@ impl Writer {
     /// Logs a piece of the state from before this commit. The commit's changes must follow that piece in the manifest,
     /// or a replay would put the older state over them.
     fn sweep(&mut self, step: SweepStep, entries: &mut Vec<u8>) {
-        let (anchor, tables) = (&mut self.anchor, self.shared.tables());
+        let anchor = &mut self.anchor;
+        let tables = self.shared.tables();
         if step.begins {
-            (anchor.sweep_start, anchor.sweep_cursor) = (anchor.end, Some(Key::default()));
+            anchor.sweep_start = anchor.end;
+            anchor.sweep_cursor = Some(Key::default());
             tables.encode_all_inline(entries);
             planted!(TrimAtSweepStart => anchor.first = anchor.sweep_start);
         }
@@ -188,12 +192,14 @@ impl Writer {
 
     /// Commits changes for which there is room.
     pub(super) fn write(&mut self, changes: Changes, step: SweepStep) -> Result<(), Failure> {
-        let (shared, mut entries) = (Arc::clone(&self.shared), Vec::new());
+        let shared = Arc::clone(&self.shared);
+        let mut entries = Vec::new();
         let area = &shared.area;
         let units = area.unit_count();
         if self.saved_units < units {
             self.anchor.table_checksum = area.save_table(self.saved_units, units)?;
-            (self.anchor.units, self.saved_units) = (units as u32, units);
+            self.anchor.units = units as u32;
+            self.saved_units = units;
         }
         self.sweep(step, &mut entries);
         let swept_bytes = entries.len();

@@ -8,7 +8,8 @@ fn view() -> View {
 
 /// Returns a store whose layer 0 has the blocks 0 to 3 with pattern 7. The first two are in stripe 0.
 fn half_sealed() -> (Arc<MemoryDevice>, Store, Holders) {
-    let ((device, mut store), mut holders) = (new_store(4), Holders::default());
+    let (device, mut store) = new_store(4);
+    let mut holders = Holders::default();
     store.apply(write(pg(0), chunk(0), 1, run(0, 4, 7))).unwrap();
     store.apply_coded(seal(chunk(0), 2, holders.code([(0, 7), (1, 7)]))).unwrap();
     flush(&mut store);

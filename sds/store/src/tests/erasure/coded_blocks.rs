@@ -16,7 +16,8 @@ fn upper() -> ChunkId {
 
 /// Returns a store whose layer 1 has the blocks 0 to 7, with pattern 7, in stripe 0.
 fn sealed() -> (Arc<MemoryDevice>, Store, Holders) {
-    let ((device, mut store), mut holders) = (new_store(8), Holders::default());
+    let (device, mut store) = new_store(8);
+    let mut holders = Holders::default();
     store.apply(write(pg(0), upper(), 1, run(0, 8, 7))).unwrap();
     store.apply_coded(seal(upper(), 2, holders.code((0..8).map(|block| (block, 7))))).unwrap();
     flush(&mut store);
@@ -29,7 +30,8 @@ fn dropped(store: &mut Store) -> Vec<u64> {
 
 #[test]
 fn a_seal_works_on_a_full_device_and_an_overwrite_needs_space_again() {
-    let ((_, mut store), mut holders) = (new_store(1), Holders::default());
+    let (_, mut store) = new_store(1);
+    let mut holders = Holders::default();
     store.apply(write(pg(0), upper(), 1, run(0, WHOLE, 7))).unwrap();
     flush(&mut store);
     assert_eq!(store.stats().free_bytes(0), 0);
@@ -84,12 +86,13 @@ fn the_index_and_the_usage_count_coded_blocks_as_data() {
     flush(&mut store);
     assert_eq!(store.take_changed_chunks(), Some(vec![chunk(0)]), "the write has changed no slot");
     let store = after_power_loss(&device);
-    let (summary, tree) = (store.summary(chunk(0)).unwrap(), tree());
+    let summary = store.summary(chunk(0)).unwrap();
+    let tree = tree();
     let usage = summary.usage();
     assert_eq!((usage.local_blocks, usage.allocated_blocks, usage.coded_blocks), (4, 4, 9));
     assert_eq!((usage.stripe_blocks, usage.stripe_widths), (11, 6));
-    let (stack, mut volumes) =
-        (store.stack(chunk(0)).unwrap().unwrap(), VolumeAccumulator::all(&tree, &[(ONE, false)]));
+    let stack = store.stack(chunk(0)).unwrap().unwrap();
+    let mut volumes = VolumeAccumulator::all(&tree, &[(ONE, false)]);
     stack.add_usage(&tree, &mut volumes);
     assert_eq!([summary.blocks(), volumes[0].blocks, volumes[0].space.allocated_blocks], [13; 3]);
     assert_eq!(stack.differences(&tree.view(ONE), &tree.view(LayerId(0))), [7 << 20 | 1023, 0, 0, 0]);
@@ -153,7 +156,8 @@ fn malformed_stale_and_misdirected_changes_are_refused() {
 #[test]
 fn a_damaged_row_names_no_stripes_and_returns_when_it_is_readable() {
     let (device, store, holders) = sealed();
-    let (places, summary) = (places_of_stack(&device, &store, chunk(0)), store.summary(chunk(0)));
+    let places = places_of_stack(&device, &store, chunk(0));
+    let summary = store.summary(chunk(0));
     let view = tree().view(ONE);
     close(store).unwrap();
     places.iter().for_each(|place| device.corrupt(place.start));

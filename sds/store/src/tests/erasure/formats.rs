@@ -43,7 +43,8 @@ fn coded_stripes() -> String {
 
 /// Checks the row that a record leaves in an empty store, and that no other length of it decodes.
 fn assert_row(record: &Record, expected: &str) {
-    let (mut stable, expected) = (Stable::default(), bytes(expected));
+    let mut stable = Stable::default();
+    let expected = bytes(expected);
     stable.apply(record, None, 6, &mut Vec::new());
     assert_eq!(stable.encode_row(record.pg), expected);
     let (pg, decoded) = Stable::decode_row(&expected).unwrap();
@@ -78,7 +79,8 @@ fn a_shard_stack_keeps_its_format() {
 fn a_coded_write_keeps_its_format_in_the_journal() {
     let head = "d1000000 c1 00 01000000 02000000 0900000000000000 00000000 0300000000000000";
     let expected = bytes(&format!("{head} 0100000000000000 0500000000000000 ffffffff 00*40 {}", coded_stripes()));
-    let (record, mut encoded) = (coded_record(), Vec::new());
+    let record = coded_record();
+    let mut encoded = Vec::new();
     record.encode_head(None, &mut encoded);
     assert_eq!((&encoded, record.encoded_bytes(false)), (&expected, expected.len()));
     assert_eq!(Record::decode(&mut expected.into()).unwrap(), (record, None));

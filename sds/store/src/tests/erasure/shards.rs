@@ -32,7 +32,8 @@ fn a_shard_is_read_by_its_chunk_stripe_and_offsets() {
 fn a_shard_that_contradicts_its_header_or_the_stored_one_is_refused() {
     let (_, mut store) = new_store(4);
     put(&mut store, pg(0), chunk(0), 1, 2).unwrap();
-    let ((header, good), (other_header, other)) = (shard(1, 2, 2), shard(1, 2, 9));
+    let (header, good) = shard(1, 2, 2);
+    let (other_header, other) = shard(1, 2, 9);
     let at = |position| Shard { position: ShardPosition::new(position), ..good.clone() };
     for (chunk, header, shard) in [
         (chunk(1), &header, other.clone()),
@@ -87,7 +88,9 @@ fn pages_list_each_shard_of_a_pg_once() {
     let (_, mut store) = new_store(4);
     (0..14).for_each(|index| _ = put(&mut store, pg(index as u32 % 2), chunk(index), index, 1).unwrap());
     settle(&mut store);
-    let (mut from, mut sizes, mut found) = (std::ops::Bound::Unbounded, Vec::new(), Vec::new());
+    let mut from = std::ops::Bound::Unbounded;
+    let mut sizes = Vec::new();
+    let mut found = Vec::new();
     loop {
         let page = store.list_shards(pg(1), (from, std::ops::Bound::Unbounded), 3).unwrap();
         sizes.push(page.shards.len());
@@ -101,7 +104,8 @@ fn pages_list_each_shard_of_a_pg_once() {
 
 #[test]
 fn compaction_moves_shards_and_local_blocks_and_leaves_coded_ones() {
-    let ((device, mut store), mut holders) = (new_store(4), Holders::default());
+    let (device, mut store) = new_store(4);
+    let mut holders = Holders::default();
     let upper = of_layer(chunk(0), LayerId(1));
     store.apply(write(pg(0), upper, 1, run(0, 128, 7))).unwrap();
     (0..28).for_each(|counter| _ = put(&mut store, pg(0), chunk(counter % 3), counter, 32).unwrap());
@@ -119,7 +123,8 @@ fn compaction_moves_shards_and_local_blocks_and_leaves_coded_ones() {
         flush(&mut store);
     }
     assert!(store.stats().units_available > 0);
-    let (mut store, mut tree) = (after_power_loss(&device), Tree::new());
+    let mut store = after_power_loss(&device);
+    let mut tree = Tree::new();
     assert_no_leak(&store);
     for counter in (0..28).step_by(4) {
         assert_eq!(read(&mut store, chunk(counter % 3), counter, None).unwrap(), [counter as u32 + 1; 32]);

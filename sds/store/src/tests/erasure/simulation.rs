@@ -73,7 +73,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let (device, meta) = Layout::Device.format(UNITS);
         let (store, _) = Store::open(device.clone(), meta.clone(), CONFIG).unwrap();
-        let (mut tree, sharded) = (pflex_proto::near_wrap::tree(), [chunk(0), neighbour(), chunk(1)]);
+        let mut tree = pflex_proto::near_wrap::tree();
+        let sharded = [chunk(0), neighbour(), chunk(1)];
         // A new volume starts in layer 1, and a moved one in layer 0.
         let head = if seed.is_multiple_of(2) { tree.add_layer(LayerId(0)).unwrap() } else { LayerId(0) };
         let mut world = Self {
@@ -137,8 +138,8 @@ impl World {
             0..32 if self.store.stats().pending_changes >= 20 => self.poll(),
             0..24 if is_unsynced => self.end_resync(stack),
             0..12 => {
-                let (count, is_trim) =
-                    (*[1, 1, 2, 5, 20, BLOCKS].choose(&mut self.random).unwrap(), self.random.random_ratio(1, 3));
+                let count = *[1, 1, 2, 5, 20, BLOCKS].choose(&mut self.random).unwrap();
+                let is_trim = self.random.random_ratio(1, 3);
                 self.write(stack, count, is_trim);
             }
             12..20 => {
@@ -170,7 +171,8 @@ impl World {
 
     fn change_tree(&mut self) {
         let which = self.random.random_range(0..self.volumes.len());
-        let ((head, frozen), has_room) = (self.volumes[which], self.volumes.len() < MAX_VOLUMES);
+        let (head, frozen) = self.volumes[which];
+        let has_room = self.volumes.len() < MAX_VOLUMES;
         match self.random.random_range(0..8) {
             0..4 if !frozen && has_room => {
                 self.volumes[which].0 = self.tree.add_layer(head).unwrap();
@@ -199,7 +201,9 @@ impl World {
     }
 
     fn write(&mut self, stack: ChunkId, count: u16, is_trim: bool) {
-        let (layer, sequence, mut image) = (self.writable_head(), self.next(), self.image(stack));
+        let layer = self.writable_head();
+        let sequence = self.next();
+        let mut image = self.image(stack);
         let tag = if is_trim { 0 } else { sequence as u32 };
         let run = run(self.random.random_range(0..=BLOCKS - count), count, tag);
         image.state = ChunkState::At(version(sequence));
@@ -223,14 +227,18 @@ impl World {
 
     /// Writes new content that is coded at once, as a client's write or as a fix.
     fn write_coded(&mut self, stack: ChunkId) {
-        let (layer, tag, first) = (self.writable_head(), self.next() as u32, self.random.random_range(0..BLOCKS as u8));
+        let layer = self.writable_head();
+        let tag = self.next() as u32;
+        let first = self.random.random_range(0..BLOCKS as u8);
         let coded = self.holders.code((first..BLOCKS as u8).take(12).map(|block| (block, tag)));
         let is_fix = self.random.random();
         self.apply_coded(stack, layer, coded, is_fix);
     }
 
     fn apply_coded(&mut self, stack: ChunkId, layer: LayerId, coded: CodedBlocks, is_fix: bool) {
-        let (sequence, mut image, counter) = (self.next(), self.image(stack), coded.header.id().counter);
+        let sequence = self.next();
+        let mut image = self.image(stack);
+        let counter = coded.header.id().counter;
         let held = |block: u8| (u16::from(block), (self.holders.0[counter as usize][&block], Some(counter)));
         image.layers.entry(layer).or_default().extend(coded.blocks.iter().map(held));
         image.state = ChunkState::At(version(sequence));
@@ -245,14 +253,16 @@ impl World {
 
     /// Removes a chunk and copies it back in two parts, which divide its stripes and may put zero markers first.
     fn resync(&mut self, stack: ChunkId) {
-        let (source, mut image) = (self.image(stack), Image::default());
+        let source = self.image(stack);
+        let mut image = Image::default();
         let ticket = self.store.set_version(pg(0), stack, None).unwrap();
         self.note(stack, ticket, image.clone());
         image.state = ChunkState::Unsynced;
         let ticket = self.store.mark_unsynced(pg(0), stack).unwrap();
         self.note(stack, ticket, image.clone());
         for part in 0..2 {
-            let (mut runs, mut coded) = (Vec::new(), Vec::new());
+            let mut runs = Vec::new();
+            let mut coded = Vec::new();
             for (&layer, blocks) in &source.layers {
                 let mut stripes: BTreeMap<u64, BlockBitmap> = BTreeMap::new();
                 for (&block, &(tag, stripe)) in blocks.iter().filter(|(at, _)| (u32::from(**at) + layer.0) % 2 == part)
@@ -317,8 +327,10 @@ impl World {
 
     /// Starts a read, and compares every other query of a stack with the model.
     fn check(&mut self, stack: ChunkId) {
-        let (image, view) = (self.image(stack), self.tree.view(self.volumes.choose(&mut self.random).unwrap().0));
-        let (seen, first) = (image.seen(&view, stack.index), self.random.random_range(0..BLOCKS));
+        let image = self.image(stack);
+        let view = self.tree.view(self.volumes.choose(&mut self.random).unwrap().0);
+        let seen = image.seen(&view, stack.index);
+        let first = self.random.random_range(0..BLOCKS);
         let part = range(first, self.random.random_range(1..=BLOCKS - first));
         let expected = seen[usize::from(first)..][..usize::from(part.count())].to_vec();
         if expected.iter().any(|(_, stripe)| stripe.is_some()) {
@@ -341,7 +353,8 @@ impl World {
             source.map(|(_, checksum)| checksum.to_le_bytes()),
             checksums(&seen[usize::from(first)..][..1]).pop()
         );
-        let (mut sums, mut in_use) = (Vec::new(), Vec::new());
+        let mut sums = Vec::new();
+        let mut in_use = Vec::new();
         for layer in self.tree.live.iter().map(|node| node.layer) {
             let own = image.seen(&self.tree.layer_view(layer), stack.index);
             sums.push((layer, data_blocks(&own).words(), checksums(&own)));
@@ -369,7 +382,8 @@ impl World {
 
     /// Runs one step of the device and of the database. Returns whether there may be more to do.
     fn run_io(&mut self) -> bool {
-        let (stepped, committed) = (self.device.step(&mut self.random), self.meta.step());
+        let stepped = self.device.step(&mut self.random);
+        let committed = self.meta.step();
         self.poll();
         stepped || committed || self.device.queued() > 0 || self.store.stats().pending_changes > 0
     }
@@ -382,7 +396,8 @@ impl World {
     fn recover(&self, device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>) -> (Store, Vec<Image>, Vec<Shards>) {
         let (mut store, _) = open_checked(device, meta, Build::Current);
         assert_no_leak(&store);
-        let (mut images, mut all_shards) = (Vec::new(), Vec::new());
+        let mut images = Vec::new();
+        let mut all_shards = Vec::new();
         for (stack, history) in &self.stacks {
             let state = store.summary(*stack).map_or(ChunkState::Absent, |summary| summary.state);
             let mut views: Vec<_> = self.volumes.iter().map(|(head, _)| self.tree.view(*head)).collect();
@@ -418,12 +433,16 @@ impl World {
     fn crash(&mut self) {
         self.reads.clear();
         let survive = self.random.random_range(0..=self.meta.queued());
-        let (device, meta) = (self.device.crash(&mut self.random), self.meta.crash(survive));
+        let device = self.device.crash(&mut self.random);
+        let meta = self.meta.crash(survive);
         let (store, images, shards) = self.recover(&device, &meta);
-        (self.device, self.meta, self.store) = (device, meta, store);
+        self.device = device;
+        self.meta = meta;
+        self.store = store;
         self.stacks.values_mut().zip(images).for_each(|(history, image)| *history = vec![(Ticket(0), image)]);
         self.shards.values_mut().zip(shards).for_each(|(history, shards)| *history = vec![(Ticket(0), shards)]);
-        (self.durable, self.compacted) = (BTreeMap::new(), None);
+        self.durable = BTreeMap::new();
+        self.compacted = None;
         self.set_manual();
     }
 
@@ -495,8 +514,10 @@ impl CrashModel for &mut Life {
             self.is_busy = self.world.run_io();
             return;
         }
-        (self.stage, self.is_busy) = (self.stage + 1, true);
-        let (world, stack) = (&mut self.world, chunk(0));
+        self.stage += 1;
+        self.is_busy = true;
+        let world = &mut self.world;
+        let stack = chunk(0);
         let head = world.volumes[0].0;
         match self.stage {
             1 => world.put_shard(stack, 20),

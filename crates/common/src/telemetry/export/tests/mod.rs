@@ -49,10 +49,13 @@ fn settings(variables: &[(&str, &str)]) -> Settings {
 }
 
 fn span(name: &'static str) -> SpanData {
-    let (parent, attributes) = (Context::root().with_sampling(), vec![("pflex.volume.name", "demo".to_owned())]);
-    let (began, took) = (Instant::now(), Duration::from_millis(3));
+    let parent = Context::root().with_sampling();
+    let attributes = vec![("pflex.volume.name", "demo".to_owned())];
+    let began = Instant::now();
+    let took = Duration::from_millis(3);
     let failure = Some("no space left".to_owned());
-    let (context, parent) = (parent.child(), Some(parent));
+    let context = parent.child();
+    let parent = Some(parent);
     FinishedSpan { context, parent, name: name.into(), kind: Kind::Server, began, took, failure, attributes }.into()
 }
 
@@ -239,7 +242,8 @@ async fn rejected_items_are_counted_as_lost() {
         lost.value("pflex.telemetry.lost", &[signal.as_str(), "collector did not take it"])
             .map_or(0.0, metrics::Data::total)
     };
-    let (logs_before, metrics_before) = (lost(Signal::Logs), lost(Signal::Metrics));
+    let logs_before = lost(Signal::Logs);
+    let metrics_before = lost(Signal::Metrics);
     // Start the exporter only now, so that both log lines are in one OTLP message.
     let exporter = exports.start().unwrap();
     let both = async {
@@ -330,7 +334,8 @@ async fn assert_recording_never_blocks(listener: Option<TcpListener>, odd: Optio
     let exporter = exports.start().unwrap();
     let queue = Arc::downgrade(&records);
     let recording = tokio::task::spawn_blocking(move || {
-        let (one, took) = (span("flood"), TOOK.series([&address]));
+        let one = span("flood");
+        let took = TOOK.series([&address]);
         (0..RECORDED).for_each(|_| spans.put(one.clone()));
         assert!(spans.waiting() <= 1_000, "{} spans wait", spans.waiting());
         assert!(spans.dropped() > 0, "a flood does not fit");

@@ -177,8 +177,10 @@ async fn credentials_that_a_proxy_refuses_are_not_called_the_wrong_protocol() {
 
 #[tokio::test]
 async fn a_collector_that_closes_or_hangs_is_not_called_the_wrong_protocol() {
-    let (closing, hanging) = (TcpListener::bind("127.0.0.1:0").await, TcpListener::bind("127.0.0.1:0").await);
-    let (closing, hanging) = (closing.unwrap(), hanging.unwrap());
+    let closing = TcpListener::bind("127.0.0.1:0").await;
+    let hanging = TcpListener::bind("127.0.0.1:0").await;
+    let closing = closing.unwrap();
+    let hanging = hanging.unwrap();
     let urls = [&closing, &hanging].map(|listener| format!("http://{}", listener.local_addr().unwrap()));
     drop(tokio::spawn(async move { while closing.accept().await.is_ok() {} }));
     for url in urls {
@@ -287,16 +289,19 @@ async fn http_errors_quote_the_collector_but_no_credentials() {
 #[tokio::test]
 async fn both_protocols_verify_the_collector_and_present_the_client_certificate() {
     let certified = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-    let (server, identity) = (certified(), certified());
+    let server = certified();
+    let identity = certified();
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, pem: String| {
         std::fs::write(dir.path().join(name), pem).unwrap();
         dir.path().join(name).display().to_string()
     };
-    let (ca, certificate) = (file("ca.pem", server.cert.pem()), file("cert.pem", identity.cert.pem()));
+    let ca = file("ca.pem", server.cert.pem());
+    let certificate = file("cert.pem", identity.cert.pem());
     let key = file("key.pem", identity.signing_key.serialize_pem());
 
-    let (provider, mut clients) = (Arc::new(rustls::crypto::ring::default_provider()), RootCertStore::empty());
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut clients = RootCertStore::empty();
     clients.add(identity.cert.der().clone()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(clients.into(), Arc::clone(&provider)).build().unwrap();
     let server_key = PrivatePkcs8KeyDer::from(server.signing_key.serialize_der());
@@ -311,7 +316,8 @@ async fn both_protocols_verify_the_collector_and_present_the_client_certificate(
     let key = ("OTEL_EXPORTER_OTLP_CLIENT_KEY", key.as_str());
     for protocol in ["grpc", "http/protobuf"] {
         export(&mut client(&collector.url, protocol, &[trust, certificate, key])).await.unwrap();
-        let (short, wrong_ca) = ((TIMEOUT, "300"), (trust.0, certificate.1));
+        let short = (TIMEOUT, "300");
+        let wrong_ca = (trust.0, certificate.1);
         export(&mut client(&collector.url, protocol, &[short, trust])).await.unwrap_err();
         export(&mut client(&collector.url, protocol, &[short, wrong_ca, certificate, key])).await.unwrap_err();
     }

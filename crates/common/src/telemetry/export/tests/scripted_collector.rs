@@ -60,7 +60,8 @@ impl ScriptedCollector {
         let serving = collector.clone();
         drop(tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (collector, tls) = (serving.clone(), tls.clone());
+                let collector = serving.clone();
+                let tls = tls.clone();
                 drop(tokio::spawn(async move {
                     if let Some(tls) = tls {
                         let Ok(stream) = tls.accept(stream).await else { return };
@@ -80,7 +81,8 @@ impl ScriptedCollector {
 
     /// Starts a collector on a Unix socket, for one connection.
     pub(super) fn start_on_socket(speaks: Speaks, path: &std::path::Path) -> Self {
-        let (listener, url) = (UnixListener::bind(path).unwrap(), format!("unix://{}", path.display()));
+        let listener = UnixListener::bind(path).unwrap();
+        let url = format!("unix://{}", path.display());
         let collector = Self { url, speaks, script: Arc::default(), received: Arc::default() };
         let serving = collector.clone();
         drop(tokio::spawn(async move { serving.serve(listener.accept().await.unwrap().0, false).await }));
@@ -102,7 +104,8 @@ impl ScriptedCollector {
             Speaks::Http => false,
             Speaks::HttpOnBothVersions | Speaks::Both => client_uses_http2,
         };
-        let (stream, service) = (TokioIo::new(stream), service_fn(move |request| self.clone().answer(request)));
+        let stream = TokioIo::new(stream);
+        let service = service_fn(move |request| self.clone().answer(request));
         let _ = if use_http2 {
             http2::Builder::new(TokioExecutor::new()).serve_connection(stream, service).await
         } else {
@@ -116,7 +119,8 @@ impl ScriptedCollector {
         if is_grpc && self.speaks == Speaks::HttpOnBothVersions {
             return Ok(reply(404, &[], ""));
         }
-        let (path, body) = (head.uri.path().to_owned(), body.collect().await.unwrap().to_bytes());
+        let path = head.uri.path().to_owned();
+        let body = body.collect().await.unwrap().to_bytes();
         self.received.lock().unwrap().push(Received { at: Instant::now(), path, headers: head.headers, body });
         let accepted = || if is_grpc { grpc_reply(tonic::Status::ok("")) } else { reply(200, &[], "") };
         Ok(self.script.lock().unwrap().pop_front().unwrap_or_else(accepted))

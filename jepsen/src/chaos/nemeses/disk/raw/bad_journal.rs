@@ -25,8 +25,10 @@ const GROUP_MAGIC: &[u8] = b"pflexJNL";
 const SEQUENCE_AT: usize = 48;
 
 fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let ((server, disk), canary) = (any_disk(round), canary(round)?);
-    let (superblock, ahead) = (steps::pick(round, &[0, RING_START + RING_BYTES]), round.random.random_range(UNUSED));
+    let (server, disk) = any_disk(round);
+    let canary = canary(round)?;
+    let superblock = steps::pick(round, &[0, RING_START + RING_BYTES]);
+    let ahead = round.random.random_range(UNUSED);
     canary.write(round.cluster)?;
     steps::restarting(round, &[server], |round| {
         round.cluster.terminate(server)?;

@@ -23,7 +23,9 @@ pub(super) const KIND: NemesisKind =
 const SHARD_BLOCKS: usize = 32;
 
 fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
-    let (canary, mut random, disks) = (canary(round)?, own_random(round), round.cluster.raw_disks());
+    let canary = canary(round)?;
+    let mut random = own_random(round);
+    let disks = round.cluster.raw_disks();
     disks.iter().for_each(|(_, disk)| disk.drive.watch_for(&canary.marker()));
     canary.write(round.cluster)?;
 

@@ -60,7 +60,8 @@ impl Nemesis for HandedDisk {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
         let server = steps::server(round.random.random_range(0..DISKS as u32));
         let (_, disk) = round.cluster.raw_disks().into_iter().rfind(|it| it.0 == server).expect("it has two disks");
-        let (id, since) = (device(round.cluster, &disk)?.id, Instant::now());
+        let id = device(round.cluster, &disk)?.id;
+        let since = Instant::now();
         run(round, SHORTEN_DELAYS)?;
         create_volume(round, SECOND, CANARY_CHUNKS, SECOND)?;
         let mut canaries = [canary(round)?, Canary { volume: SECOND, chunks: CANARY_CHUNKS, key: 0 }];

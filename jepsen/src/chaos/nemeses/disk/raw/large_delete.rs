@@ -39,10 +39,13 @@ fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
         .try_for_each(|chunk| volume.write(chunk * UNIT_BYTES, &data[..bytes_each as usize], false))
         .map_err(failed(format!("fill volume {VOLUME}")))?;
     drop(volume);
-    let (size, cluster) = (chunks * UNIT_BYTES, &*round.cluster);
+    let size = chunks * UNIT_BYTES;
+    let cluster = &*round.cluster;
     wait_until("the pool counts the volume's space", POLL_INTERVAL, || Ok(used_bytes(cluster)? >= size))?;
 
-    let (full, disks, since) = (used_bytes(cluster)?, cluster.raw_disks(), Instant::now());
+    let full = used_bytes(cluster)?;
+    let disks = cluster.raw_disks();
+    let since = Instant::now();
     let before: Vec<_> = disks.iter().map(|(_, disk)| disk.drive.discards()).collect();
     let most_discards = || disks.iter().zip(&before).map(|((_, disk), before)| disk.drive.discards() - before).max();
     delete_volume(round, VOLUME)?;

@@ -25,7 +25,9 @@ struct PulledDisk {
 
 impl Nemesis for PulledDisk {
     fn round(&mut self, round: &mut Round<'_>) -> Result<(), ClusterError> {
-        let ((server, disk), canary, mut random) = (any_disk(round), canary(round)?, own_random(round));
+        let (server, disk) = any_disk(round);
+        let canary = canary(round)?;
+        let mut random = own_random(round);
         let pid = round.cluster.pid(server);
         if self.pids.iter().filter(|earlier| **earlier == pid).count() >= MAX_PULLS {
             steps::restarting(round, &[server], |round| {

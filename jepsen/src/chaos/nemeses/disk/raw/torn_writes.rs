@@ -21,7 +21,9 @@ fn round(round: &mut Round<'_>) -> Result<(), ClusterError> {
     // Mostly all, because a surviving replica would hide a write that was acknowledged before its flush.
     let one = steps::any(round, Role::Sds);
     let victims = if round.random.random_ratio(2, 3) { round.cluster.processes_of(Role::Sds) } else { vec![one] };
-    let (canary, mut random, mut disks) = (canary(round)?, own_random(round), round.cluster.raw_disks());
+    let canary = canary(round)?;
+    let mut random = own_random(round);
+    let mut disks = round.cluster.raw_disks();
     disks.retain(|(server, _)| victims.contains(server));
     canary.write(round.cluster)?;
 

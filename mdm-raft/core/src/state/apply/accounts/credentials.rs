@@ -17,7 +17,8 @@ use crate::{
 impl Accounts {
     pub(in crate::state::apply) fn open_login(&mut self, context: Context, open: &proto::OpenLogin) -> Effect {
         let user = self.user_or_owner(open.user_id)?;
-        let (hash, refresh) = (hash(&open.access_hash)?, hash(&open.refresh_hash)?);
+        let refresh = hash(&open.refresh_hash)?;
+        let hash = hash(&open.access_hash)?;
         validate::text("login", "address", &open.from)?;
         if open.code_id != 0 {
             let code = CredentialId(open.code_id);
@@ -54,7 +55,9 @@ impl Accounts {
     }
 
     pub(in crate::state::apply) fn refresh_login(&mut self, context: Context, refresh: &proto::RefreshLogin) -> Effect {
-        let (id, hash, now) = (CredentialId(refresh.id), hash(&refresh.access_hash)?, context.log_time);
+        let id = CredentialId(refresh.id);
+        let hash = hash(&refresh.access_hash)?;
+        let now = context.log_time;
         let login = self.credentials.get(id).filter(|login| !login.is_expired(now)).map(|login| &login.kind);
         let Some(CredentialKind::Login { refresh, begun, .. }) = login.cloned() else {
             return Err(CommandRejection::new(ErrorCode::NotFound, "login", "it has expired; log in again"));
@@ -88,7 +91,8 @@ impl Accounts {
     pub(in crate::state::apply) fn create_key(&mut self, context: Context, create: &proto::CreateKey) -> Effect {
         let name = validate::name("key", &create.name)?;
         let user = self.user_or_owner(create.user_id)?;
-        let (hash, role) = (hash(&create.hash)?, users::role(&format!("key {name}"), create.role())?);
+        let hash = hash(&create.hash)?;
+        let role = users::role(&format!("key {name}"), create.role())?;
         users::check_role(&format!("key {name}"), role, &create.project)?;
         if self.key_named(&name).is_some_and(|key| !key.is_expired(context.log_time)) {
             return Err(validate::exists("key", &name));
@@ -130,7 +134,8 @@ impl Accounts {
         context: Context,
         create: &proto::CreateLoginCode,
     ) -> Effect {
-        let (user, hash) = (self.user_or_owner(create.user_id)?, hash(&create.hash)?);
+        let user = self.user_or_owner(create.user_id)?;
+        let hash = hash(&create.hash)?;
         let until = Some(after(context.log_time, LOGIN_CODE_MS));
         let id = self.new_credential(context, user, hash, until, CredentialKind::Code)?;
         created(id.0, false)
@@ -154,7 +159,8 @@ impl Accounts {
             return Err(validate::limit("login", MAX_CREDENTIALS, "logins and API keys"));
         }
         self.remove_credentials(|one| one.is_expired(context.log_time));
-        let (id, created_at_ms) = (CredentialId(context.revision.get()), context.wall_time_ms);
+        let id = CredentialId(context.revision.get());
+        let created_at_ms = context.wall_time_ms;
         self.credentials.put(Credential { id, user, hash, until, created_at_ms, kind });
         Ok(id)
     }

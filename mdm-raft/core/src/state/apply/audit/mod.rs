@@ -41,7 +41,8 @@ pub(super) struct AuditEvent {
 
 impl AuditEvent {
     pub(super) fn new(kind: &'static str, object: impl Into<String>, what: impl Into<String>) -> Self {
-        let (object, what) = (object.into(), what.into());
+        let object = object.into();
+        let what = what.into();
         Self {
             kind,
             object,
@@ -108,7 +109,8 @@ impl feature::Audit {
             proto::record_event::Kind::IoInterruption => "io.interrupt",
             proto::record_event::Kind::Grace => GRACE_EVENT,
         };
-        let (what, who) = (validate::text("event", "text", &event.what)?, event.who.as_deref().unwrap_or(LEADER));
+        let what = validate::text("event", "text", &event.what)?;
+        let who = event.who.as_deref().unwrap_or(LEADER);
         self.put_event(context, AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning));
         done(0_u64)
     }
@@ -157,7 +159,8 @@ impl feature::Audit {
             return None;
         }
         let count = |state| changed.iter().filter(|(_, now)| self.pg_state(now) == state).count();
-        let (degraded, unavailable) = (count(PgState::Degraded), count(PgState::Unavailable));
+        let degraded = count(PgState::Degraded);
+        let unavailable = count(PgState::Unavailable);
         let waiting = changed.iter().filter(|(_, now)| self.pgs().is_below_min_in_sync(now)).count();
         let moved =
             changed.iter().filter(|(before, now)| before.is_some_and(|b| b.config.primary != now.config.primary));

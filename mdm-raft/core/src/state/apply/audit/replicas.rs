@@ -14,7 +14,8 @@ const MAX_LISTED_PGS: usize = 16;
 impl feature::Audit {
     /// Describes which replicas left and joined the in-sync sets that primaries proposed.
     pub(in crate::state::apply) fn describe_in_sync_changes(&self) -> String {
-        let (mut left, mut joined) = (BTreeSet::new(), BTreeSet::new());
+        let mut left = BTreeSet::new();
+        let mut joined = BTreeSet::new();
         let mut moved: BTreeSet<DeviceId> = BTreeSet::new();
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
@@ -58,7 +59,8 @@ impl feature::Audit {
     ) -> Option<String> {
         let named: BTreeSet<DeviceId> =
             command.proposals.iter().map(|proposal| DeviceId(proposal.lost_writes_device_id)).collect();
-        let (mut devices, mut copies) = (BTreeSet::new(), 0);
+        let mut devices = BTreeSet::new();
+        let mut copies = 0;
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             let left = before.config.in_sync.iter().map(|member| member.device);
@@ -101,7 +103,8 @@ impl feature::Audit {
 
     /// Describes the source and target devices of all replicas that the command reassigned, in one sentence.
     pub(in crate::state::apply) fn describe_reassigned_replicas(&self) -> String {
-        let (mut left, mut added) = (BTreeSet::new(), BTreeSet::new());
+        let mut left = BTreeSet::new();
+        let mut added = BTreeSet::new();
         let mut copies = 0;
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
@@ -120,7 +123,8 @@ impl feature::Audit {
     /// Describes which devices had no space for replicas, and what happened to those replicas.
     pub(in crate::state::apply) fn describe_out_of_space(&self, moves: &proto::MoveCopies) -> String {
         let full: BTreeSet<DeviceId> = moves.moves.iter().map(|step| DeviceId(step.from_device_id)).collect();
-        let (mut off, mut elsewhere) = (0, BTreeSet::new());
+        let mut off = 0;
+        let mut elsewhere = BTreeSet::new();
         for (_, before, now) in self.pgs.changes() {
             let (Some(before), Some(now)) = (before, now) else { continue };
             off += u32::from(before.leaving.is_some() && now.leaving.is_none());
@@ -149,7 +153,8 @@ impl feature::Audit {
             return format!("no more replicas to move for {why}");
         }
         let list = |devices: BTreeSet<DeviceId>| self.device_labels(&devices);
-        let (from, to) = (begun.iter().map(|step| step.0).collect(), begun.iter().map(|step| step.1).collect());
+        let from = begun.iter().map(|step| step.0).collect();
+        let to = begun.iter().map(|step| step.1).collect();
         let copies = u32::try_from(begun.len()).unwrap_or(u32::MAX);
 
         format!("started moving {} for {why}: from {} to {}", counted_replicas(copies), list(from), list(to))

@@ -42,14 +42,16 @@ impl feature::Auth {
         self.check_next_ca(make)?;
         self.check_oldest_ca_droppable(context)?;
         let generation = CaGeneration(make.generation);
-        let (certificate, created_at_ms) = (make.certificate.clone(), context.wall_time_ms);
+        let certificate = make.certificate.clone();
+        let created_at_ms = context.wall_time_ms;
         let before: Vec<CaGeneration> = self.authorities.values().map(|authority| authority.generation).collect();
         // Earlier CAs no longer sign, so delete their keys to limit what a copy of the state exposes.
         let keys = before.iter().filter(|old| self.authority_keys.contains(**old)).copied().collect::<Vec<_>>();
         keys.into_iter().for_each(|old| drop(self.remove::<CaKey>(old)));
         let too_many = (before.len() + 1).saturating_sub(MAX_TRUSTED_CAS);
         before.into_iter().take(too_many).for_each(|old| drop(self.remove::<TrustedCa>(old)));
-        let (cross_signed, since) = (make.between.clone(), context.log_time);
+        let cross_signed = make.between.clone();
+        let since = context.log_time;
         self.put(TrustedCa { generation, certificate, cross_signed, created_at_ms, since });
         self.put(CaKey { generation, key: make.key.clone() });
         done(u64::from(make.generation))
@@ -102,7 +104,8 @@ impl feature::Auth {
 
     /// Stops trusting a CA, which invalidates the certificates it issued. The signing CA cannot be dropped.
     pub(in crate::state::apply) fn drop_ca(&mut self, context: Context, drop: &proto::DropAuthority) -> Effect {
-        let (generation, object) = (CaGeneration(drop.generation), format!("authority {}", drop.generation));
+        let generation = CaGeneration(drop.generation);
+        let object = format!("authority {}", drop.generation);
         let newest = self.authorities.values().next_back().map(|newest| (newest.generation, newest.since));
         let Some((newest, since)) = newest.filter(|_| self.authorities.contains(generation)) else {
             let what = "no CA has this number; see `pflex cluster authority list`";

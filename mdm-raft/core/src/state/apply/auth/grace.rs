@@ -30,7 +30,8 @@ impl feature::Auth {
 
     /// Returns whether new terms are due, and there is room for them.
     pub fn needs_grace_terms(&self) -> bool {
-        let (terms, wanted) = (self.grace_terms(), self.wanted_grace_terms());
+        let terms = self.grace_terms();
+        let wanted = self.wanted_grace_terms();
         let in_force = GraceTerms { revision: 0, ..terms.last().cloned().unwrap_or_default() };
         in_force != wanted && terms.len() < MAX_GRACE_TERMS && !self.is_recovering()
     }

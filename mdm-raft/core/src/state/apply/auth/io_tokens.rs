@@ -120,7 +120,8 @@ impl feature::Auth {
         };
         if let Some(wanted) = plan {
             token.plan = Some(self.check_per_io_request(volume, mapping, wanted)?);
-            (token.from, token.to) = (ByteOffset(wanted.from_byte), ByteOffset(wanted.to_byte));
+            token.from = ByteOffset(wanted.from_byte);
+            token.to = ByteOffset(wanted.to_byte);
             token.access = if wanted.write { Access::ReadWrite } else { Access::ReadOnly };
         }
         let mut chain = self.token_chain();
@@ -140,7 +141,8 @@ impl feature::Auth {
         if volume.token_mode != TokenMode::PerIo {
             return Err("the volume is in lease mode and needs no per-IO tokens".into());
         }
-        let (from, to) = (wanted.from_byte, wanted.to_byte);
+        let from = wanted.from_byte;
+        let to = wanted.to_byte;
         let chunk = u64::from(CHUNK_SIZE);
         if from >= to || to > volume.size.get() || from / chunk != (to - 1) / chunk {
             return Err(format!("bytes {from} to {to} are not within one chunk of the volume"));

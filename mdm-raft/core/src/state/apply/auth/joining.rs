@@ -214,7 +214,8 @@ impl feature::Auth {
             (given, _) => given.to_owned(),
         };
         let answer = if token.part == ProcessRole::Sds {
-            let (domain, fault_set) = (token.domain.clone(), token.fault_set.clone());
+            let domain = token.domain.clone();
+            let fault_set = token.fault_set.clone();
             self.topology_mut().create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
         } else {
             self.topology_mut().create_sdc(&proto::CreateSdc { name, if_not_exists })

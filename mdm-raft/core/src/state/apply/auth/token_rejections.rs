@@ -44,7 +44,8 @@ impl feature::Auth {
                 let due =
                     |last_event: LogTime| context.log_time.get() >= last_event.get() + REJECTION_EVENT_INTERVAL_MS;
                 if row.reported_at.is_none_or(due) {
-                    (row.reported, row.reported_at) = (row.refused, Some(context.log_time));
+                    row.reported = row.refused;
+                    row.reported_at = Some(context.log_time);
                 }
             });
         }
@@ -70,7 +71,8 @@ impl feature::Auth {
             .bad_tokens
             .changes()
             .filter_map(|(_, before, now)| {
-                let (now, reported_at) = (now?, before.and_then(|before| before.reported_at));
+                let now = now?;
+                let reported_at = before.and_then(|before| before.reported_at);
                 let new = now.reported.since(before.map_or(RejectionCounts::default(), |before| before.reported));
                 (now.reported_at != reported_at).then(|| audit_event(now, new))
             })
@@ -104,12 +106,14 @@ impl feature::Auth {
         let full = self.bad_tokens.len() >= MAX_REJECTION_SOURCES;
         let source = if full && !self.bad_tokens.contains(source) { RejectionSource::OTHERS } else { source };
         if !self.bad_tokens.contains(source) {
-            let (refused, reported) = (RejectionCounts::default(), RejectionCounts::default());
+            let refused = RejectionCounts::default();
+            let reported = RejectionCounts::default();
             self.put(RejectedTokens { source, refused, reported, reported_at: None, first: now, last: now, by });
         }
         self.update::<RejectedTokens>(source, |row| {
             row.refused = row.refused.plus(more);
-            (row.last, row.by) = (now, by);
+            row.last = now;
+            row.by = by;
         });
         source
     }

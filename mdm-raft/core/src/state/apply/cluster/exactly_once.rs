@@ -25,7 +25,8 @@ impl State {
         if command.client_id == 0 {
             return self.execute(context, command);
         }
-        let (client, sequence) = (ClientId(command.client_id), ClientSequence(command.client_sequence));
+        let client = ClientId(command.client_id);
+        let sequence = ClientSequence(command.client_sequence);
         let fingerprint = fingerprint(command);
         match self.sessions_mut().first_outcome(context, client, sequence, fingerprint) {
             Err(refusal) => return Outcome::new(context.revision, refusal.into_answer()),
@@ -190,7 +191,8 @@ impl feature::Sessions {
             counters.client
         });
         let user = Some(UserId(open.user_id)).filter(|user| user.0 != 0);
-        let (last_seen, low_water) = (context.log_time, ClientSequence(0));
+        let last_seen = context.log_time;
+        let low_water = ClientSequence(0);
         self.put(Session { client, name, last_seen, low_water, stored_weight: 0, user, project: project.to_owned() });
         Ok(Answer::SessionOpened(proto::SessionOpened { client_id: client.get() }))
     }

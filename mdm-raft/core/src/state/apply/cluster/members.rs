@@ -46,7 +46,8 @@ impl feature::Admin {
     pub(in crate::state::apply) fn record_mdms(&mut self, context: Context, record: &proto::RecordMdms) -> Effect {
         let mut stores = self.mdm_stores();
         for entry in &record.stores {
-            let (id, object) = (MdmId(entry.id), format!("mdm {}", entry.id));
+            let id = MdmId(entry.id);
+            let object = format!("mdm {}", entry.id);
             let store = StoreUuid::from_slice(&entry.store)
                 .map_err(|why| validate::invalid(object.clone(), format!("its store id is not a UUID: {why}")))?;
             match stores.insert(id, store) {

@@ -57,7 +57,8 @@ impl feature::Admin {
 
     pub(in crate::state::apply) fn set_attributes(&mut self, set: &proto::SetAttributes) -> Effect {
         let kind = EntityKind::try_from(set.kind).unwrap_or_default();
-        let (mut row, change) = (self.named_properties(kind, &set.name)?, set.attributes.clone().unwrap_or_default());
+        let mut row = self.named_properties(kind, &set.name)?;
+        let change = set.attributes.clone().unwrap_or_default();
         let mut as_labels = labels::from_attributes(&change);
         let are_valid = as_labels.values().all(|it| it.len() <= MAX_LABEL_BYTES && !it.contains(char::is_control));
         labels::take_attributes(kind, &mut as_labels);
@@ -113,7 +114,8 @@ impl feature::Admin {
     }
 
     pub(in crate::state::apply) fn map_volume_if(&mut self, context: Context, map: &proto::MapVolumeIf) -> Effect {
-        let (volume, sdc) = (self.named_volume(&map.volume)?.id, self.named_sdc(&map.sdc)?.id);
+        let volume = self.named_volume(&map.volume)?.id;
+        let sdc = self.named_sdc(&map.sdc)?.id;
         let exists = self.mapping(volume, sdc).is_some();
         if map.exists.is_some_and(|expected| expected != exists) {
             let (code, is) = if exists { (ErrorCode::AlreadyExists, "already") } else { (ErrorCode::NotFound, "not") };

@@ -80,7 +80,8 @@ impl feature::Erasure {
 
     /// Describes which holders the current command made complete or incomplete, as the end of a sentence.
     pub(in crate::state::apply) fn describe_holder_changes(&self) -> String {
-        let (mut complete, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
+        let mut complete = BTreeSet::new();
+        let mut incomplete = BTreeSet::new();
         for (before, now) in self.pgs.changes().filter_map(|(_, before, now)| before.zip(now)) {
             complete.extend(now.complete_holders().filter(|id| !before.is_complete_holder(*id)));
             let stays = before.complete_holders().filter(|id| now.replicas.contains(id));
@@ -128,7 +129,8 @@ impl feature::Erasure {
             let stays = |it: &Device| {
                 it.sds != id && !self.topology().is_in_maintenance(it.sds) && pg.is_complete_holder(it.id)
             };
-            let (left, needed) = (self.positions_in_service(pg, stays), pool.holders_to_seal());
+            let left = self.positions_in_service(pg, stays);
+            let needed = pool.holders_to_seal();
             (left < needed).then(|| {
                 format!(
                     "placement group {} would have {left} complete holders of shards on active servers, and needs \
@@ -182,9 +184,11 @@ impl feature::Erasure {
                 describe_pgs(&unique)
             ));
         }
-        let (candidates, mut load) = (self.candidates(pool.id), BTreeMap::new());
+        let candidates = self.candidates(pool.id);
+        let mut load = BTreeMap::new();
         self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|id| *load.entry(*id).or_insert(0_u64) += 1);
-        let (mut assignments, mut unplaced) = (Vec::new(), Vec::new());
+        let mut assignments = Vec::new();
+        let mut unplaced = Vec::new();
         for pg in self.pgs_of(pool.id) {
             let Some(position) = pg.position_of(gone.id) else { continue };
             let assignment = if pg.move_target() == Some(gone.id) {

@@ -36,7 +36,8 @@ impl feature::Erasure {
         let compression = check_compression(object, scheme, create.compression)?;
         let Some(scheme) = scheme else { return Ok((None, compression)) };
         if ![0, copies_of(scheme)].contains(&create.copies) {
-            let (copies, asked) = (copies_of(scheme), create.copies);
+            let copies = copies_of(scheme);
+            let asked = create.copies;
             let what = format!("with {scheme} it keeps {copies} copies of new data, not {asked}; omit the copies");
             return Err(validate::invalid(object, what));
         }
@@ -50,7 +51,8 @@ impl feature::Erasure {
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let servers = self.all_sds().filter(|sds| sds.domain == domain);
-        let (found, needed) = (servers.map(Sds::fault_domain).collect::<BTreeSet<_>>().len(), scheme.total_shards());
+        let found = servers.map(Sds::fault_domain).collect::<BTreeSet<_>>().len();
+        let needed = scheme.total_shards();
         if found < needed {
             let fitting = Scheme::ALL.into_iter().filter(|other| other.total_shards() <= found);
             let fitting: Vec<String> = fitting.map(|other| other.to_string()).collect();
@@ -98,7 +100,8 @@ impl feature::Erasure {
     /// replica. The end of the command retires layer 0, as after the deletion of a first snapshot.
     pub(in crate::state::apply) fn skip_base_layer(&mut self, context: Context, id: VolumeId) {
         let Some(volume) = self.volumes.get(id) else { return };
-        let (vtree, pool) = (volume.vtree, volume.pool);
+        let vtree = volume.vtree;
+        let pool = volume.pool;
         if self.pools.get(pool).is_some_and(|pool| pool.erasure.is_some()) {
             let mut layers = Tree::new();
             let head = layers.add_layer(LayerId(0)).expect("a new tree is below all limits");

@@ -50,7 +50,8 @@ impl feature::Health {
         for (component, before, after) in self.health.changes() {
             let Some(object) = self.component_label(component) else { continue };
             let of = |health: Option<&Health>| health.map_or_else(Vec::new, |health| health.unreachable.clone());
-            let (before, after) = (of(before), of(after));
+            let before = of(before);
+            let after = of(after);
             let lacks = |of: &[UnreachableServer], sds: SdsId| !of.iter().any(|unreachable| unreachable.sds == sds);
             for unreachable in after.iter().filter(|unreachable| lacks(&before, unreachable.sds)) {
                 let what = self.describe_unreachable(unreachable, now);

@@ -128,7 +128,8 @@ impl feature::Health {
             failures.record(context.log_time);
         }
         let before = before.cloned().unwrap_or_else(|| Health::active(component, context.log_time, context.revision));
-        let (since, revision) = (context.log_time, context.revision);
+        let since = context.log_time;
+        let revision = context.revision;
         self.put(Health { status, since, why, revision, failures, ..before });
     }
 
@@ -160,7 +161,8 @@ impl feature::Health {
     /// Builds one audit event for all changes in clock skew, or `None` if there were none.
     pub(super) fn clock_skew_event(&self) -> Option<AuditEvent> {
         let audit_event = |(component, before, now): (Component, Option<&Health>, Option<&Health>)| {
-            let (before, now) = (before.and_then(|health| health.clock_ahead_ms), now?.clock_ahead_ms);
+            let before = before.and_then(|health| health.clock_ahead_ms);
+            let now = now?.clock_ahead_ms;
             let object = self.component_label(component)?;
             let (what, severity) = match now {
                 Some(ahead) => (describe_clock_skew(ahead), Severity::Warning),
@@ -247,7 +249,9 @@ impl feature::Health {
                 self.update::<Device>(id, |device| device.journal_groups = journal.groups);
             }
         }
-        let (revision, at, at_wall_ms) = (context.revision, context.log_time, context.wall_time_ms);
+        let revision = context.revision;
+        let at = context.log_time;
+        let at_wall_ms = context.wall_time_ms;
         self.put(HeartbeatLog { revision, at, at_wall_ms, samples });
         self.put(ClusterMetrics { revision, at, at_wall_ms, values });
         while self.heartbeats.len() > MAX_HEARTBEAT_SAMPLES {

@@ -35,7 +35,8 @@ impl feature::Health {
             }
         }
         for placement in &report.places {
-            let (id, problem) = (placement.pool_id.into(), PlacementProblem::from_code(placement.no_place));
+            let id = placement.pool_id.into();
+            let problem = PlacementProblem::from_code(placement.no_place);
             if self.pools.get(id).is_some_and(|pool| pool.placement_problem != problem) {
                 self.update::<Pool>(id, |pool| pool.placement_problem = problem);
             }
@@ -46,7 +47,8 @@ impl feature::Health {
     /// Builds the audit event, with one part for each change of a pool's fullness level or placement problem.
     pub(in crate::state::apply) fn pool_fullness_event(&self, report: &proto::JudgeRoom) -> Option<AuditEvent> {
         let placement_event = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
-            let (before, pool) = (before.and_then(|pool| pool.placement_problem), now?);
+            let before = before.and_then(|pool| pool.placement_problem);
+            let pool = now?;
             let object = format!("pool {}", pool.name);
             let copies =
                 report.places.iter().find(|placement| placement.pool_id == pool.id.get()).map_or(0, |row| row.copies);
@@ -61,7 +63,8 @@ impl feature::Health {
             (before != pool.placement_problem).then_some(audit_event)
         };
         let audit_event = |(_, before, now): (_, Option<&Pool>, Option<&Pool>)| {
-            let (before, pool) = (before.and_then(|pool| pool.fullness), now?);
+            let before = before.and_then(|pool| pool.fullness);
+            let pool = now?;
             let object = format!("pool {}", pool.name);
             let (what, severity) = match pool.fullness {
                 None => ("it has enough free space again".to_owned(), Severity::Info),

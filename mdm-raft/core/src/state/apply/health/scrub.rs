@@ -16,7 +16,8 @@ use crate::{
 impl feature::Health {
     pub(in crate::state::apply) fn start_scrub(&mut self, context: Context, start: &proto::StartScrub) -> Effect {
         let pool = self.named_pool(&start.pool)?;
-        let (id, last) = (pool.id, pool.scrub);
+        let id = pool.id;
+        let last = pool.scrub;
         if let Some(scrub) = last.filter(PoolScrub::is_running) {
             let what = format!("scrub {} is already running", scrub.pass);
             return Err(CommandRejection::new(ErrorCode::Precondition, format!("pool {}", start.pool), what));
@@ -52,7 +53,8 @@ impl feature::Health {
         };
         self.update::<Pool>(id, |pool| {
             if let Some(scrub) = &mut pool.scrub {
-                (scrub.ended, scrub.found) = (Some(context.moment()), found);
+                scrub.ended = Some(context.moment());
+                scrub.found = found;
             }
         });
         done(id.get())

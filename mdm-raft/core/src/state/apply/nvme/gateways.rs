@@ -65,7 +65,8 @@ impl feature::Nvme {
     }
 
     pub(super) fn claim_host(&mut self, context: Context, claim: &proto::ClaimHost) -> Effect {
-        let (id, object) = (SdcId(claim.host_id), format!("host #{}", claim.host_id));
+        let id = SdcId(claim.host_id);
+        let object = format!("host #{}", claim.host_id);
         // The servers' catalogs may still raise the count of claims.
         self.topology().check_not_recovering(&object)?;
         validate::process(&object, &claim.process_id)?;
@@ -80,7 +81,8 @@ impl feature::Nvme {
         if host.claims >= MAX_CLAIMS {
             return refuse("it has changed its path too often; remove it, and create it again");
         }
-        let (process, revision) = (claim.process_id.clone(), context.revision.get());
+        let process = claim.process_id.clone();
+        let revision = context.revision.get();
         self.replace_claim(id, Some(HostClaim { gateway_id: claim.gateway_id, process, revision }));
         if self.has_attributes() {
             self.update_host(id, |host| host.is_connected = claim.reports_disconnects.then_some(true));
@@ -89,7 +91,8 @@ impl feature::Nvme {
     }
 
     pub(super) fn set_host_connected(&mut self, set: &proto::SetHostConnected) -> Effect {
-        let (id, is_connected) = (SdcId(set.host_id), Some(set.is_connected));
+        let id = SdcId(set.host_id);
+        let is_connected = Some(set.is_connected);
         if self.host(id).is_some_and(|host| host.claims == set.claims && host.is_connected != is_connected) {
             self.update_host(id, |host| host.is_connected = is_connected);
         }

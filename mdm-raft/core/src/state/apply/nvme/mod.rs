@@ -80,8 +80,8 @@ impl feature::Nvme {
                 AuditEvent::new("gateway.disable", format!("sdc {client}"), "is no longer an NVMe gateway")
             }
             Action::RetireNamespace(retire) => {
-                let (host, volume) =
-                    (self.sdc(SdcId(retire.host_id))?, self.snapshots().name_of_volume(retire.volume_id.into()));
+                let host = self.sdc(SdcId(retire.host_id))?;
+                let volume = self.snapshots().name_of_volume(retire.volume_id.into());
                 let what =
                     format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
                 AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)
@@ -92,7 +92,8 @@ impl feature::Nvme {
             }
             Action::ClaimHost(claim) => {
                 self.sdcs.changes().next()?;
-                let (host, gateway) = (self.sdc(SdcId(claim.host_id))?, self.sdc(SdcId(claim.gateway_id))?);
+                let host = self.sdc(SdcId(claim.host_id))?;
+                let gateway = self.sdc(SdcId(claim.gateway_id))?;
                 let what = format!("does its IO through gateway {}", gateway.name);
                 AuditEvent::new("host.switch-path", format!("sdc {}", host.name), what)
             }

@@ -26,7 +26,8 @@ use crate::{
 
 impl feature::Nvme {
     pub(super) fn set_host_networks(&mut self, set: &proto::SetHostNetworks) -> Effect {
-        let (id, object) = (self.named_host(&set.name)?, format!("host {}", set.name));
+        let id = self.named_host(&set.name)?;
+        let object = format!("host {}", set.name);
         let networks = canonical_networks(&object, &set.networks)?;
         if let Some(host) = self.host(id) {
             check_limited(&object, host.identifiers(), host.requires_authentication, &networks)?;
@@ -92,7 +93,8 @@ impl feature::Nvme {
     /// Takes a host's properties from a server's catalog, and brings back a host that is newer than the backup. After
     /// the recovery, a catalog only limits a host that has no networks.
     pub(in crate::state) fn adopt_host(&mut self, sdc: &pb::Sdc, recovering: bool) -> Result<(), String> {
-        let (id, object) = (SdcId(sdc.id), format!("host #{}", sdc.id));
+        let id = SdcId(sdc.id);
+        let object = format!("host #{}", sdc.id);
         let (Some(record), Some(row)) = (&sdc.host, self.sdc(id)) else { return Ok(()) };
         // A cluster that has never used the format may have an older MDM, which applies this command too.
         if !self.has_attributes() && record.identifiers() == HostIdentifiers::Pflex && record.networks.is_empty() {

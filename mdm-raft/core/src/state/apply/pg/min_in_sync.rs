@@ -17,7 +17,9 @@ use crate::{
 impl feature::Pgs {
     pub(in crate::state::apply) fn set_min_in_sync(&mut self, set: &proto::SetMinInSync) -> Effect {
         let pool = self.named_pool(&set.pool)?;
-        let (id, object, minimum) = (pool.id, format!("pool {}", pool.name), set.min_in_sync);
+        let id = pool.id;
+        let object = format!("pool {}", pool.name);
+        let minimum = set.min_in_sync;
         check_range(&object, minimum, pool.copies)?;
         if minimum > pool.min_in_sync {
             self.check_servers_enforce_minimum(&object, pool.domain)?;

@@ -290,7 +290,8 @@ impl feature::Pgs {
         }
         let candidates = self.candidates(id);
         let Some(mut groups) = placement::place(id, pool.pg_count, pool.width(), &candidates) else { return };
-        let (copies, scheme) = (pool.copies as usize, pool.erasure);
+        let copies = pool.copies as usize;
+        let scheme = pool.erasure;
         if scheme.is_some() {
             placement::spread_positions(&mut groups);
         }
@@ -306,7 +307,9 @@ impl feature::Pgs {
             match self.pgs.get(id) {
                 None => {
                     let config = ServingSet { epoch: Epoch(1), primary, in_sync, volatility: VolatilityId(1) };
-                    let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+                    let since = Revision(0);
+                    let fallbacks = Vec::new();
+                    let lost_unflushed = BTreeSet::new();
                     self.put(Pg {
                         id,
                         replicas,

@@ -43,7 +43,8 @@ impl feature::Pgs {
     /// Returns the new primary of a placement group, or the reason why the transfer is rejected.
     fn check_primary_transfer(&self, id: PgId, step: &proto::LeadMove) -> Result<DeviceId, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
-        let (config, to) = (&pg.config, DeviceId(step.to_device_id));
+        let config = &pg.config;
+        let to = DeviceId(step.to_device_id);
         if config.epoch != Epoch(step.expected_epoch) {
             return Err(format!("the PG has changed: the epoch is {}, not {}", config.epoch, step.expected_epoch));
         }

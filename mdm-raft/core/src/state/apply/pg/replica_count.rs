@@ -25,7 +25,8 @@ type Load = BTreeMap<DeviceId, u64>;
 impl feature::Pgs {
     pub(in crate::state::apply) fn set_copies(&mut self, set: &proto::SetCopies) -> Effect {
         let before = self.named_pool(&set.pool)?;
-        let (id, object) = (before.id, format!("pool {}", before.name));
+        let id = before.id;
+        let object = format!("pool {}", before.name);
         if let Some(scheme) = before.erasure {
             let what =
                 format!("its scheme, {scheme}, is fixed; move its volumes to another pool with `pflex volume move`");
@@ -74,7 +75,8 @@ impl feature::Pgs {
     /// Returns each PG's replica devices for the replica count of `pool`, or the reason why the count cannot change
     /// now.
     fn assign_replicas(&self, pool: &Pool) -> Result<Vec<(PgId, Vec<DeviceId>)>, String> {
-        let (copies, candidates) = (pool.copies as usize, self.candidates(pool.id));
+        let copies = pool.copies as usize;
+        let candidates = self.candidates(pool.id);
         let mut load = Load::new();
         self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|device| *load.entry(*device).or_default() += 1);
         let too_few = || {

@@ -35,7 +35,9 @@ impl feature::Pgs {
     /// so the command is idempotent.
     pub(in crate::state::apply) fn split_pgs(&mut self, split: &proto::DoubleGroups) -> Effect {
         let pool = self.named_pool(&split.pool)?;
-        let (id, count, object) = (pool.id, pool.pg_count, format!("pool {}", pool.name));
+        let id = pool.id;
+        let count = pool.pg_count;
+        let object = format!("pool {}", pool.name);
         if split.automatic && split.pg_count != 0 && !pool.automatic_pgs {
             let what = "its count of placement groups has been fixed";
             return Err(CommandRejection::new(ErrorCode::Stale, object, what));

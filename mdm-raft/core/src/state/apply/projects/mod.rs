@@ -82,7 +82,8 @@ impl feature::Projects {
     }
 
     pub(super) fn assign(&mut self, assign: &proto::AssignProject) -> Effect {
-        let (kind, project) = (EntityKind::try_from(assign.kind).unwrap_or_default(), &assign.project);
+        let kind = EntityKind::try_from(assign.kind).unwrap_or_default();
+        let project = &assign.project;
         self.named_or_none(project)?;
         let name = self.resolve(kind, &assign.name);
         if kind == EntityKind::Volume {
@@ -128,7 +129,8 @@ impl feature::Projects {
         let object = format!("volume {name}");
         self.check_pool(&object, project, volume.pool)?;
         self.check_quota(&object, project, family.iter().map(|member| member.quota_bytes()).sum())?;
-        let (id, members) = (volume.id, family.iter().map(|member| member.id).collect::<Vec<_>>());
+        let id = volume.id;
+        let members = family.iter().map(|member| member.id).collect::<Vec<_>>();
         members.into_iter().for_each(|id| self.update::<Volume>(id, |member| project.clone_into(&mut member.project)));
         done(id.get())
     }

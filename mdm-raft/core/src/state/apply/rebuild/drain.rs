@@ -71,7 +71,9 @@ impl feature::Rebuild {
             for id in &devices {
                 if !self.is_draining_permanently(*id) {
                     self.update::<Device>(*id, |device| {
-                        (device.draining, device.drain_is_temporary, device.needs_refill) = (Some(since), false, false);
+                        device.draining = Some(since);
+                        device.drain_is_temporary = false;
+                        device.needs_refill = false;
                     });
                 }
             }
@@ -171,7 +173,8 @@ impl feature::Rebuild {
         let Some(first) = held.first() else { return Ok(()) };
         let before = self.draining_in(pool).any(|device| self.replicas_on(device.id) > 0);
         let or_elsewhere = if before { " or on devices that are already draining" } else { "" };
-        let (domains, copies) = (placement::fault_domains(rest), row.width());
+        let domains = placement::fault_domains(rest);
+        let copies = row.width();
         if domains < copies {
             let named = held.iter().take(MAX_LISTED_PGS).map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let more = match held.len().saturating_sub(MAX_LISTED_PGS) {
@@ -196,8 +199,8 @@ impl feature::Rebuild {
                 held.len() - 1
             ));
         }
-        let (limit, provisioned_bytes) =
-            (row.data_bytes(capacity).saturating_mul(OVERCOMMIT_RATIO), self.space_of(row).provisioned.get());
+        let limit = row.data_bytes(capacity).saturating_mul(OVERCOMMIT_RATIO);
+        let provisioned_bytes = self.space_of(row).provisioned.get();
         if provisioned_bytes > limit {
             return Err(format!(
                 "pool {} has {} provisioned, and its over-commit limit would drop to {}; add a device first",
@@ -228,8 +231,9 @@ impl feature::Rebuild {
 
     pub(in crate::state::apply) fn cancel_replica_move(&mut self, id: PgId) {
         let Some(pg) = self.pgs.get(id) else { return };
-        let (assignment, in_sync, primary) =
-            (self.assignment_after_cancel(pg), pg.config.in_sync.clone(), pg.config.primary);
+        let assignment = self.assignment_after_cancel(pg);
+        let in_sync = pg.config.in_sync.clone();
+        let primary = pg.config.primary;
         self.pgs_mut().open_epoch_with_assignment(id, assignment, in_sync, primary);
     }
 }

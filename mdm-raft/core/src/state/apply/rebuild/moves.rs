@@ -147,7 +147,8 @@ impl feature::Rebuild {
                 self.resume_auto_rebalance(pool);
             }
             (false, None) => {
-                let (moment, left) = (context.moment(), rebalance.planned);
+                let moment = context.moment();
+                let left = rebalance.planned;
                 self.begin_rebalance(pool, left, moment, "requested by an operator");
             }
         }
@@ -184,7 +185,8 @@ impl feature::Rebuild {
         step: &proto::CopyMove,
     ) -> Result<ReplicaAssignment, String> {
         let pg = self.pgs.get(id).ok_or_else(|| "there is no such placement group".to_owned())?;
-        let (from, to) = (DeviceId(step.from_device_id), DeviceId(step.to_device_id));
+        let from = DeviceId(step.from_device_id);
+        let to = DeviceId(step.to_device_id);
         if pg.config.epoch != Epoch(step.expected_epoch) {
             return Err(format!("the PG has changed: the epoch is {}, not {}", pg.config.epoch, step.expected_epoch));
         }

@@ -301,7 +301,8 @@ impl feature::Recovery {
             .collect();
         for id in lost {
             let Some(pg) = self.pgs.get(id) else { continue };
-            let (mut in_sync, primary) = (pg.config.in_sync.clone(), pg.config.primary);
+            let mut in_sync = pg.config.in_sync.clone();
+            let primary = pg.config.primary;
             in_sync.iter_mut().filter(|member| member.device == device).for_each(invalidate_incarnation);
             self.pgs_mut().open_epoch(id, in_sync, primary);
             self.update::<Pg>(id, |pg| {

@@ -133,10 +133,12 @@ impl feature::Recovery {
             return;
         }
         self.update::<Pool>(pool.id, |pool| {
-            (pool.copies, pool.used) = (copies as u32, true);
+            pool.copies = copies as u32;
+            pool.used = true;
             pool.min_in_sync = pool.min_in_sync.min(pool.copies);
             if let Some(scheme) = scheme.filter(|_| pool.erasure.is_none()) {
-                (pool.erasure, pool.min_in_sync) = (Some(scheme), first_min_in_sync(scheme));
+                pool.erasure = Some(scheme);
+                pool.min_in_sync = first_min_in_sync(scheme);
             }
         });
         for id in groups {
@@ -155,9 +157,12 @@ impl feature::Recovery {
             in_sync.iter_mut().for_each(invalidate_incarnation);
             // Advance the epoch and volatility id as far as those of the backup's PGs, so that no value from before the
             // restore is reused.
-            let (epoch, volatility) = (Epoch(State::RESTORE_SKIP), VolatilityId(State::RESTORE_SKIP));
+            let epoch = Epoch(State::RESTORE_SKIP);
+            let volatility = VolatilityId(State::RESTORE_SKIP);
             let config = ServingSet { epoch, primary: None, in_sync, volatility };
-            let (since, fallbacks, lost_unflushed) = (Revision(0), Vec::new(), BTreeSet::new());
+            let since = Revision(0);
+            let fallbacks = Vec::new();
+            let lost_unflushed = BTreeSet::new();
             let coding = scheme.map(Coding::unaudited);
             self.put(Pg {
                 id,

@@ -200,7 +200,8 @@ pub(crate) fn decode_reported_tree(bytes: &[u8]) -> Result<ReportedTree, String>
 }
 
 pub(crate) fn decode_reported_volume(tree: &VolumeTree, raw: pb::Volume) -> Result<Volume, String> {
-    let (id, layer) = (VolumeId(raw.id), LayerId(raw.layer_id));
+    let id = VolumeId(raw.id);
+    let layer = LayerId(raw.layer_id);
     let head = raw.head_layer_id.map_or(layer, LayerId);
     let (name, suffix) = pflex_proto::internal_volume::split(&raw.name).unzip();
     let name = name.unwrap_or(&raw.name);

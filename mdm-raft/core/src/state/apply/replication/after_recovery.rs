@@ -35,9 +35,12 @@ impl feature::Replications {
             let is_standby = self.members_of(&replication).all(|(_, volume)| volume.frozen);
             let fits = |id| self.volumes.get(VolumeId(id)).is_some_and(|volume| volume.frozen == is_standby);
             replication.members.retain(|member| fits(member.volume_id));
-            (replication.switching_over, replication.points) = (false, self.surviving_points(&replication));
-            (replication.is_standby, replication.incoming) = (is_standby, None);
-            (replication.confirmed, replication.shown) = (None, None);
+            replication.switching_over = false;
+            replication.points = self.surviving_points(&replication);
+            replication.is_standby = is_standby;
+            replication.incoming = None;
+            replication.confirmed = None;
+            replication.shown = None;
             if self.has_attributes() {
                 self.recover_points(&mut replication, &of_backup);
             }
@@ -69,8 +72,8 @@ impl feature::Replications {
             offers.iter().filter(|offer| replication.members.iter().all(|it| it.id != offer.member)).collect();
         let mut leaving = Vec::new();
         for member in &mut replication.members {
-            let (name, was_recovered) =
-                (self.snapshots().name_of_volume(VolumeId(member.volume_id)), member.is_recovered);
+            let name = self.snapshots().name_of_volume(VolumeId(member.volume_id));
+            let was_recovered = member.is_recovered;
             if offers.iter().all(|offer| offer.member != member.id) {
                 let fits = |it: &&OfferedVolume| {
                     (was_recovered || it.is_recovered) && (it.name == name || it.name == member.peer_name)
@@ -112,8 +115,9 @@ impl feature::Replications {
         let group =
             self.volumes().internal_volumes_with(&point.suffix()).filter_map(|it| self.volumes.get(it.snapshot_of?));
         let member = |volume: &Volume| {
-            let (id, volume_id, peer_name) =
-                (self.member_id(replication, volume.id), volume.id.get(), volume.name.clone());
+            let id = self.member_id(replication, volume.id);
+            let volume_id = volume.id.get();
+            let peer_name = volume.name.clone();
             let known = replication.members.iter().find(|member| member.volume_id == volume_id).cloned();
             known.unwrap_or(ReplicationMember { id, volume_id, peer_name, is_recovered: true, ..Default::default() })
         };

@@ -90,7 +90,8 @@ impl feature::Replications {
                 info("replication.sync", "the standby has a complete recovery point")
             }
             _ if settings(before) != settings(now) => {
-                let (paused, rpo) = (if now.paused { "paused" } else { "running" }, format_ms(now.rpo_ms));
+                let paused = if now.paused { "paused" } else { "running" };
+                let rpo = format_ms(now.rpo_ms);
                 info(
                     "replication.change",
                     &format!("{paused} with an objective of {rpo}; volumes: {}", now.members.len()),

@@ -64,11 +64,14 @@ impl feature::Replications {
         let point = replication.points[at];
         if point.is_final {
             self.become_standby(&mut replication)?;
-            (replication.shown, replication.switching_over) = (Some(point), true);
+            replication.shown = Some(point);
+            replication.switching_over = true;
         }
         replication.points.drain(..at);
-        (replication.confirmed, replication.failed_over) = (Some(point), false);
-        (replication.last_transfer_bytes, replication.last_transfer_ms) = (totals.bytes, totals.duration_ms);
+        replication.confirmed = Some(point);
+        replication.failed_over = false;
+        replication.last_transfer_bytes = totals.bytes;
+        replication.last_transfer_ms = totals.duration_ms;
         self.put(replication);
         Ok(())
     }

@@ -42,7 +42,9 @@ impl feature::Replications {
         if call.uuid.len() != 16 {
             return Err(validate::invalid("replication", "its id must have 16 bytes"));
         }
-        let (id, name, uuid) = (context.revision.get(), self.new_replication_name(name)?, call.uuid.clone());
+        let id = context.revision.get();
+        let name = self.new_replication_name(name)?;
+        let uuid = call.uuid.clone();
         Ok(Replication { id, uuid, name, peer_id: call.peer_id, is_standby: true, ..Replication::default() })
     }
 
@@ -63,7 +65,8 @@ impl feature::Replications {
         }
         self.match_recovered_members(&mut replication, &begin.volumes)?;
         replication.rpo_ms = checked_rpo(&replication.name, begin.rpo_ms)?;
-        (replication.bandwidth_limit, replication.worker) = (begin.bandwidth_limit, call.sdc_id);
+        replication.bandwidth_limit = begin.bandwidth_limit;
+        replication.worker = call.sdc_id;
         // A peer that sends has accepted any handover.
         replication.switching_over = false;
         if !replication.incoming.as_ref().is_some_and(|incoming| self.continues(incoming, call.point_id, begin)) {
@@ -108,14 +111,17 @@ impl feature::Replications {
         let replaced = replication.incoming.iter().flat_map(|incoming| &incoming.volumes);
         let replaced: Vec<&Volume> =
             replaced.filter_map(|it| self.volumes.get(VolumeId(it.staging_volume_id))).collect();
-        let (mut trees, mut planned, mut names) = (StagedTrees::default(), Vec::new(), BTreeSet::new());
+        let mut trees = StagedTrees::default();
+        let mut planned = Vec::new();
+        let mut names = BTreeSet::new();
         let mut needed: BTreeMap<PoolId, u64> = BTreeMap::new();
         for offered in &begin.volumes {
             let existing = self.members_of(replication).find(|(member, _)| member.id == offered.member);
             let (pool, staging) = if let Some((_, volume)) = existing {
                 let base = replication.point(begin.base_point_id).and_then(|point| self.base_at(point, volume.id));
                 let staging = self.plan_layer(&mut trees, volume, base, offered)?;
-                let (name, created_wall_ms) = (internal_volume::name(&volume.name, &suffix), context.wall_time_ms);
+                let name = internal_volume::name(&volume.name, &suffix);
+                let created_wall_ms = context.wall_time_ms;
                 (volume.pool, Staging::Layer(Box::new(Volume { name, created_wall_ms, ..staging })))
             } else {
                 let pool = self.check_new_standby_volume(replication, offered, &replaced)?;
@@ -287,8 +293,10 @@ impl feature::Replications {
             });
         }
         let totals = commit.totals.unwrap_or_default();
-        (replication.last_transfer_bytes, replication.last_transfer_ms) = (totals.bytes, totals.duration_ms);
-        (replication.points, replication.confirmed) = (vec![point], Some(point));
+        replication.last_transfer_bytes = totals.bytes;
+        replication.last_transfer_ms = totals.duration_ms;
+        replication.points = vec![point];
+        replication.confirmed = Some(point);
         self.put(replication);
         Ok(())
     }

@@ -84,14 +84,17 @@ impl feature::Replications {
             self.update::<Volume>(member.volume_id.into(), |volume| volume.policy = volume.policy.or(policy));
         }
         end_switchover(replication);
-        (replication.is_standby, replication.paused) = (false, false);
-        (replication.incoming, replication.shown) = (None, None);
+        replication.is_standby = false;
+        replication.paused = false;
+        replication.incoming = None;
+        replication.shown = None;
         Ok(())
     }
 
     /// Gives each of the standby's volumes a head on its newest content. Nothing wrote them, so no barrier is needed.
     pub(super) fn make_writable(&mut self, replication: &Replication) -> Result<(), CommandRejection> {
-        let (mut trees, mut writable) = (StagedTrees::default(), Vec::new());
+        let mut trees = StagedTrees::default();
+        let mut writable = Vec::new();
         for (_, volume) in self.members_of(replication).filter(|(_, volume)| volume.frozen) {
             self.recovery().check_not_dormant(volume.pool)?;
             let source = self.newest_content(replication, volume);
@@ -121,7 +124,8 @@ impl feature::Replications {
         }
         self.snapshots().check_snapshot_limits(snapshots.iter(), false)?;
         self.become_standby(&mut replication)?;
-        (replication.confirmed, replication.shown) = (None, None);
+        replication.confirmed = None;
+        replication.shown = None;
         self.put(replication);
         let volume_ids = snapshots.into_iter().map(|snapshot| self.volumes_mut().add_volume(snapshot).get()).collect();
         Ok(Answer::CutEnded(proto::CutEnded { volume_ids }))
@@ -141,10 +145,8 @@ impl feature::Replications {
                 "it has no room for a safety snapshot; delete one of its snapshots",
             ));
         }
-        let (name, snapshot) = (
-            self.snapshots().new_snapshot_name(volume, name)?,
-            volume.derive_volume(volume.head, context.wall_time_ms),
-        );
+        let name = self.snapshots().new_snapshot_name(volume, name)?;
+        let snapshot = volume.derive_volume(volume.head, context.wall_time_ms);
         Ok(Volume { name, frozen: true, snapshot_of: Some(volume.id), ..snapshot })
     }
 
@@ -163,8 +165,10 @@ impl feature::Replications {
             self.replace(Volume { frozen: true, epoch: volume.epoch.next(), ..volume });
         }
         end_switchover(replication);
-        (replication.is_standby, replication.paused) = (true, false);
-        (replication.split_brain, replication.failed_over) = (false, false);
+        replication.is_standby = true;
+        replication.paused = false;
+        replication.split_brain = false;
+        replication.failed_over = false;
         Ok(())
     }
 
@@ -211,7 +215,8 @@ impl feature::Replications {
                 "the clones need a suffix for their names",
             ));
         }
-        let (mut trees, mut clones) = (StagedTrees::default(), Vec::new());
+        let mut trees = StagedTrees::default();
+        let mut clones = Vec::new();
         for (_, volume) in self.members_of(&replication) {
             self.recovery().check_not_dormant(volume.pool)?;
             let name = format!("{}{}", volume.name, clone.suffix);

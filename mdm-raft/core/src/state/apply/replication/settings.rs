@@ -173,7 +173,9 @@ pub(super) fn checked_rpo(name: &str, rpo_ms: u64) -> Result<u64, CommandRejecti
     if (MIN_RPO_MS..=MAX_RPO_MS).contains(&rpo_ms) {
         return Ok(rpo_ms);
     }
-    let (min, max, got) = (format_ms(MIN_RPO_MS), format_ms(MAX_RPO_MS), format_ms(rpo_ms));
+    let min = format_ms(MIN_RPO_MS);
+    let max = format_ms(MAX_RPO_MS);
+    let got = format_ms(rpo_ms);
     Err(validate::invalid(
         format!("replication {name}"),
         format!("the recovery point objective must be {min} to {max}, got {got}"),

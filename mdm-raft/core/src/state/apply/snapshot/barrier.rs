@@ -268,7 +268,8 @@ impl feature::Snapshots {
                 volume.barrier = Some(id);
             });
         }
-        let (since, begun) = (context.revision, context.log_time);
+        let since = context.revision;
+        let begun = context.log_time;
         self.put(Barrier { id, purpose, request, attempt: 1, since, void: None, begun, volumes });
         id
     }
@@ -312,7 +313,8 @@ impl feature::Snapshots {
     /// this one closes.
     pub(in crate::state::apply) fn retry_barrier(&mut self, context: Context, retry: &proto::RetryCut) -> Effect {
         let mut barrier = self.require_attempt(retry.cut_id, retry.attempt)?.clone();
-        let (mut staged_trees, mut heads) = (StagedTrees::default(), Vec::with_capacity(barrier.volumes.len()));
+        let mut staged_trees = StagedTrees::default();
+        let mut heads = Vec::with_capacity(barrier.volumes.len());
         let is_for_user = barrier.purpose.makes_volumes() && !barrier.is_internal();
         for one in &mut barrier.volumes {
             let Some(volume) = self.volumes.get(one.volume) else { continue };
@@ -335,7 +337,8 @@ impl feature::Snapshots {
             let what = format!("attempt {} was aborted: {why}", barrier.attempt);
             return Err(CommandRejection::new(ErrorCode::Precondition, barrier_object(barrier.id), what));
         }
-        let (mut staged_trees, mut made) = (StagedTrees::default(), Vec::with_capacity(barrier.volumes.len()));
+        let mut staged_trees = StagedTrees::default();
+        let mut made = Vec::with_capacity(barrier.volumes.len());
         let reshaped = self.restored_or_shrunk(&barrier, &mut staged_trees)?;
         let protect_for_ms = Some(barrier.request.protect_for_ms).filter(|ms| *ms != 0);
         let protected = protect_for_ms.map(|ms| protection(context, "snapshot", ms)).transpose()?;

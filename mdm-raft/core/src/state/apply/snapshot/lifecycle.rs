@@ -120,7 +120,8 @@ impl feature::Snapshots {
         protect: &proto::ProtectSnapshot,
     ) -> Effect {
         let snapshot = self.named_snapshot(&protect.snapshot)?;
-        let (id, object) = (snapshot.id, format!("volume {}", snapshot.name));
+        let id = snapshot.id;
+        let object = format!("volume {}", snapshot.name);
         if !snapshot.frozen {
             let what = "it is writable, and only read-only snapshots can be protected; take a snapshot of it";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));

@@ -159,7 +159,9 @@ impl feature::Snapshots {
     /// Assigns a volume to a snapshot schedule, or unassigns it if the schedule name is empty.
     pub(in crate::state::apply) fn assign_policy(&mut self, follow: &proto::FollowPolicy) -> Effect {
         let volume = self.named_volume(&follow.volume)?;
-        let (id, frozen, object) = (volume.id, volume.frozen, format!("volume {}", volume.name));
+        let id = volume.id;
+        let frozen = volume.frozen;
+        let object = format!("volume {}", volume.name);
         if follow.policy.is_empty() {
             self.update::<Volume>(id, |volume| volume.policy = None);
             self.replications_mut().forget_peer_schedule(id);
@@ -192,7 +194,8 @@ impl feature::Snapshots {
     /// Starts one snapshot barrier for all volumes of a schedule. A volume that cannot be snapshotted now is skipped
     /// and named in the event, so that it does not delay the others.
     pub(in crate::state::apply) fn run_tick(&mut self, context: Context, run: &proto::RunTick) -> Effect {
-        let (id, minute) = (PolicyId(run.policy_id), Minute(run.minute));
+        let id = PolicyId(run.policy_id);
+        let minute = Minute(run.minute);
         let object = format!("schedule {id}");
         let Some(policy) = self.policies.get(id).cloned() else {
             return Err(CommandRejection::new(ErrorCode::NotFound, object, "it was deleted"));
@@ -229,7 +232,8 @@ impl feature::Snapshots {
             || (id.to_string(), 0),
             |(_, before, now)| {
                 let ticks = |policy: &Policy| policy.last.0 / u64::from(policy.every_minutes);
-                let (before, now) = (before.map_or(0, ticks), now.map_or(0, ticks));
+                let before = before.map_or(0, ticks);
+                let now = now.map_or(0, ticks);
                 (self.policies.get(id).map_or_else(String::new, |policy| policy.name.clone()), now - before - 1)
             },
         );

@@ -26,7 +26,8 @@ impl feature::Topology {
 
     pub(in crate::state::apply) fn adopt_device(&mut self, context: Context, adopt: &proto::AdoptDevice) -> Effect {
         let device = self.check_adoption(adopt)?;
-        let (id, sds) = (device.id, SdsId(adopt.sds_id));
+        let id = device.id;
+        let sds = SdsId(adopt.sds_id);
         if device.sds == sds {
             return done(id.get());
         }
@@ -36,13 +37,17 @@ impl feature::Topology {
         let path = validate::text(&format!("device {id}"), "path", &adopt.path)?;
         self.record_unflushed_writes_lost(id);
         self.update::<Device>(id, |device| {
-            (device.sds, device.path, device.refused, device.reported_by) = (sds, path, None, None);
+            device.sds = sds;
+            device.path = path;
+            device.refused = None;
+            device.reported_by = None;
             device.failures = FailureHistory::default();
             // The device is about to return, so its replicas are not rebuilt elsewhere for another delay.
             device.down_since = Some(context.log_time);
             // A protected maintenance stays with the former server.
             if std::mem::take(&mut device.drain_is_temporary) {
-                (device.draining, device.needs_refill) = (None, true);
+                device.draining = None;
+                device.needs_refill = true;
             }
         });
         self.move_members(id, sds);
@@ -51,7 +56,8 @@ impl feature::Topology {
 
     pub(in crate::state::apply) fn adopt_device_event(&self, adopt: &proto::AdoptDevice) -> Option<AuditEvent> {
         let (id, ..) = self.devices.changes().next()?;
-        let (from, to) = (SdsId(adopt.from_sds_id), SdsId(adopt.sds_id));
+        let from = SdsId(adopt.from_sds_id);
+        let to = SdsId(adopt.sds_id);
         let what = format!(
             "moved from {} to {}, as {}",
             self.audit().server_phrase(from),

@@ -167,7 +167,8 @@ impl feature::Topology {
                         .is_some_and(|pool| !pool.used);
                     let before = self.devices.get(id).map_or(device.incarnation, |known| known.incarnation);
                     if !device.empty || never_used {
-                        let (now, lost_unflushed) = (device.incarnation, device.incarnation > before);
+                        let now = device.incarnation;
+                        let lost_unflushed = device.incarnation > before;
                         restarted.insert(id, Restart { before, now, lost_unflushed });
                     }
                     let refusal = self.devices.get(id).and_then(|known| known.refused.as_ref());
@@ -299,7 +300,8 @@ impl feature::Topology {
         let id = DeviceId(assign.device_id);
         let object = format!("device {id}");
         let device = self.existing_device(id)?;
-        let (before, domain) = (device.pool, self.sds.get(device.sds).map(|sds| sds.domain));
+        let before = device.pool;
+        let domain = self.sds.get(device.sds).map(|sds| sds.domain);
         let pool = self.named_pool(&assign.pool)?;
         if Some(pool.domain) != domain {
             return Err(invalid(

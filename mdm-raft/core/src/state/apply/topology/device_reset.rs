@@ -176,7 +176,8 @@ impl feature::Topology {
         }
         self.update::<Device>(id, |device| {
             if let Some(refused) = &mut device.refused {
-                (refused.discard_approved, refused.use_older_files) = (!reset.as_it_is, reset.as_it_is);
+                refused.discard_approved = !reset.as_it_is;
+                refused.use_older_files = reset.as_it_is;
             }
         });
         done(id.get())

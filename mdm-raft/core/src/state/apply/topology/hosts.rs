@@ -155,7 +155,8 @@ impl feature::Hosts {
         let after: BTreeSet<_> =
             servers().map(|sds| if moved.contains(&sds.id) { future } else { sds.fault_domain() }).collect();
         (after.len() < before.len().min(pool.width()) && self.pgs_of(pool.id).next().is_some()).then(|| {
-            let (left, needed) = (describe_fault_domains(after.len()), pool.width());
+            let left = describe_fault_domains(after.len());
+            let needed = pool.width();
             format!("pool {} would be left with {left}, and needs {needed}; add servers elsewhere first", pool.name)
         })
     }

@@ -76,7 +76,8 @@ impl feature::Topology {
         let mut primaries = self.pgs().primary_counts();
         for group in primary_pgs {
             let Some(pg) = self.pgs.get(group) else { continue };
-            let (in_sync, before) = (pg.config.in_sync.clone(), pg.config.primary);
+            let in_sync = pg.config.in_sync.clone();
+            let before = pg.config.primary;
             let primary = self.pgs().pick_next_primary(&self.replicas_serving_without(pg, id), &primaries);
             count_move(&mut primaries, before, primary);
             self.pgs_mut().open_epoch(group, in_sync, primary);
@@ -102,7 +103,8 @@ impl feature::Topology {
 
     /// Explains why a PG's writes would wait if SDS `id` stopped (safety rule S29); `None` if they would not.
     fn describe_shortage_without(&self, pg: &Pg, id: SdsId) -> Option<String> {
-        let (pool, left) = (self.pool(pg.id.pool)?, self.replicas_serving_without(pg, id).len());
+        let pool = self.pool(pg.id.pool)?;
+        let left = self.replicas_serving_without(pg, id).len();
         let remedy = match pool.min_in_sync < pool.copies {
             true => "wait until the other servers are active and in sync",
             false => "use protected maintenance",
@@ -132,7 +134,9 @@ impl feature::Topology {
         for device in &devices {
             if !self.rebuild().is_draining(*device) {
                 self.update::<Device>(*device, |device| {
-                    (device.draining, device.drain_is_temporary, device.needs_refill) = (Some(since), true, false);
+                    device.draining = Some(since);
+                    device.drain_is_temporary = true;
+                    device.needs_refill = false;
                 });
             }
         }
@@ -163,7 +167,8 @@ impl feature::Topology {
                     device.down_since = Some(context.log_time);
                 }
                 if std::mem::take(&mut device.drain_is_temporary) {
-                    (device.draining, device.needs_refill) = (None, true);
+                    device.draining = None;
+                    device.needs_refill = true;
                 }
             });
         }

@@ -17,7 +17,8 @@ impl feature::Topology {
             nearly_full: set.nearly_full_percent.unwrap_or(pool.thresholds.nearly_full),
         };
         let Thresholds { filling, nearly_full } = self.capacity().effective_thresholds(own);
-        let (id, object) = (pool.id, format!("pool {}", pool.name));
+        let id = pool.id;
+        let object = format!("pool {}", pool.name);
         if filling.max(nearly_full) > 100 {
             let what = format!("a threshold must be at most 100 %, got {} %", filling.max(nearly_full));
             return Err(validate::invalid(object, what));

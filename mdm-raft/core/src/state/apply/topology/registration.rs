@@ -153,7 +153,10 @@ impl feature::Topology {
         command: &proto::RegisterComponent,
     ) -> Effect {
         let sds = self.sds_registering_as(name).ok_or_else(|| not_found("sds", name))?;
-        let (id, domain, previous, sds_alive) = (sds.id, sds.domain, sds.registration.clone(), sds.alive);
+        let id = sds.id;
+        let domain = sds.domain;
+        let previous = sds.registration.clone();
+        let sds_alive = sds.alive;
         if command.devices.len() > MAX_DEVICES_PER_SDS {
             return Err(validate::limit(format!("sds {name}"), MAX_DEVICES_PER_SDS, "devices of one SDS"));
         }
@@ -230,7 +233,8 @@ impl feature::Topology {
         if sdc.nvme_host.is_some() {
             return Err(validate::invalid(format!("sdc {name}"), "this name is that of an NVMe host; choose another"));
         }
-        let (id, previous) = (sdc.id, sdc.registration.clone());
+        let id = sdc.id;
+        let previous = sdc.registration.clone();
         if !registration.supports_pg_split
             && let Some(pool) = self.pgs().split_pool_used_by(id)
         {

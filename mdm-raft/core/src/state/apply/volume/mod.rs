@@ -151,7 +151,8 @@ impl feature::Volumes {
     /// Grows a volume. Shrinking needs a snapshot barrier instead (safety rule S16).
     pub(super) fn resize_volume(&mut self, resize: &proto::ResizeVolume) -> Effect {
         let volume = self.named_volume(&resize.name)?;
-        let (id, old) = (volume.id, volume.size);
+        let id = volume.id;
+        let old = volume.size;
         let object = format!("volume {}", volume.name);
         let size = volume_size(&object, resize.size_bytes)?;
         if size < old {
@@ -342,7 +343,8 @@ impl feature::Volumes {
     }
 
     pub(super) fn check_deletable(&self, context: Context, volume: &Volume) -> Result<(), CommandRejection> {
-        let (id, name) = (volume.id, &volume.name);
+        let id = volume.id;
+        let name = &volume.name;
         self.snapshots().check_no_open_barrier(volume)?;
         self.snapshots().check_not_protected(context, volume)?;
         self.replications().check_not_replicated(volume)?;

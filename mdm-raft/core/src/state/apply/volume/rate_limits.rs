@@ -54,8 +54,8 @@ impl feature::Volumes {
         // An MDM of release 0.5.0 would make the mapping without them.
         let is_supported = self.position().command_version_used >= PROJECTS_VERSION;
         let Some(volume) = self.volume_by_name(volume).filter(|_| is_supported) else { return (0, 0) };
-        let (own, project) =
-            (self.attributes_of(EntityKind::Volume, volume.id.get()), self.projects().by_name(&volume.project));
+        let own = self.attributes_of(EntityKind::Volume, volume.id.get());
+        let project = self.projects().by_name(&volume.project);
         let iops = own.csi_iops_limit.or(project.map(|project| project.iops_limit));
         let bandwidth = own.csi_bandwidth_limit.or(project.map(|project| project.bandwidth_limit));
         (iops.unwrap_or(0), bandwidth.unwrap_or(0))

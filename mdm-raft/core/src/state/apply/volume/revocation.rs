@@ -57,7 +57,8 @@ impl feature::Volumes {
         if !self.has_attributes() {
             return;
         }
-        let (of, sdc_id) = (entity(lost.volume), lost.sdc.get());
+        let of = entity(lost.volume);
+        let sdc_id = lost.sdc.get();
         let mut row = self.properties_of(of).cloned().unwrap_or_else(|| Properties::none(of));
         let earlier = row.revocations.extract_if(.., |it| it.sdc_id == sdc_id).next();
         row.revocations.push(Revocation {

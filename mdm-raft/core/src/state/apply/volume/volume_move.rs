@@ -61,7 +61,8 @@ impl feature::Volumes {
             return self.begin_background_flatten(context, &begin.background_volume_ids);
         }
         let volume = self.named_volume(&begin.volume)?;
-        let (tree, object) = (volume.vtree, format!("volume {}", volume.name));
+        let tree = volume.vtree;
+        let object = format!("volume {}", volume.name);
         self.replications().check_not_standby(volume)?;
         if volume.frozen || volume.name.contains('@') {
             let what = "a snapshot moves with its volume; to move it alone, clone it and move the clone";
@@ -121,7 +122,8 @@ impl feature::Volumes {
 
     /// Returns a volume with its snapshots and, recursively, their snapshots. Excludes clones.
     pub(crate) fn family_of<'a>(&'a self, volume: &'a Volume) -> Vec<&'a Volume> {
-        let (mut family, prefix) = (vec![volume], format!("{}@", volume.name));
+        let mut family = vec![volume];
+        let prefix = format!("{}@", volume.name);
         // Iteration is in id order, so each snapshot comes after its source.
         for other in self.snapshots().volumes_of_tree(volume.vtree) {
             if other.name.starts_with(&prefix) || family.iter().any(|member| other.snapshot_of == Some(member.id)) {
@@ -227,7 +229,8 @@ impl feature::Volumes {
                 && self.barriers_of_move(moving).next().is_none()
         };
         let (tree, moving) = self.all_moves().find(is_there).ok_or_else(stale)?;
-        let (tree, moving) = (tree.clone(), moving.clone());
+        let tree = tree.clone();
+        let moving = moving.clone();
         match (advance.step(), moving.last) {
             (MoveStep::NextRound, false) => self.begin_round_barrier(context, &moving.volumes, false)?,
             (MoveStep::LastRound, false) => self.begin_round_barrier(context, &moving.volumes, true)?,
@@ -250,7 +253,8 @@ impl feature::Volumes {
         self.snapshots_mut().put_tree(VolumeTree { id: moving.to_tree, pool: moving.to_pool, moving: None, ..tree });
         for (nth, id) in moving.volumes.iter().enumerate() {
             self.update::<Volume>(*id, |volume| {
-                (volume.vtree, volume.pool) = (moving.to_tree, moving.to_pool);
+                volume.vtree = moving.to_tree;
+                volume.pool = moving.to_pool;
                 // A writable snapshot that moves without its source volume becomes an ordinary volume.
                 volume.snapshot_of = volume.snapshot_of.filter(|_| nth > 0 || moving.background);
             });
@@ -311,7 +315,8 @@ impl feature::Volumes {
             if !moving.last && self.barrier_of_move(moving).is_none() {
                 return Ok(());
             }
-            let (object, what) = (format!("volume {}", volume.name), "it is being flattened; try again in a moment");
+            let object = format!("volume {}", volume.name);
+            let what = "it is being flattened; try again in a moment";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what).because(ErrorCause::Flattening));
         }
         let what = format!(

@@ -68,7 +68,8 @@ impl feature::Backups {
     fn backup_schedule_event(&self) -> Option<AuditEvent> {
         let (_, before, now) = self.backups.schedules.changes().next()?;
         let schedule = now.or(before)?;
-        let (object, target) = (self.schedule_object(schedule), &self.backup_target(schedule.target)?.name);
+        let object = self.schedule_object(schedule);
+        let target = &self.backup_target(schedule.target)?.name;
         if now.is_none() {
             let what = format!("no longer backs up to {target}; its backups stay");
             return Some(AuditEvent::new("backup.remove-schedule", object, what));
@@ -91,7 +92,8 @@ impl feature::Backups {
     /// A verification that finds damage ends other jobs too. A prune that deletes nothing is routine.
     pub(in crate::state::apply) fn job_end_event(&self, deleted: usize) -> Option<AuditEvent> {
         let event = |job: &FinishedBackupJob| {
-            let (id, work) = (job.id.0, describe(job.kind, &job.backup, &job.schedule, &job.volumes));
+            let id = job.id.0;
+            let work = describe(job.kind, &job.backup, &job.schedule, &job.volumes);
             let object = format!("backup target {}", job.target);
             Some(match &job.result {
                 BackupJobResult::Succeeded => {

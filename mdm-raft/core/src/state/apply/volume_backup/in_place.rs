@@ -27,7 +27,9 @@ impl feature::Backups {
         if !start.pool.is_empty() {
             return Err(validate::invalid("restore", "a volume that is restored in place stays in its pool"));
         }
-        let (mut trees, mut planned, mut seen) = (StagedTrees::default(), Vec::new(), BTreeSet::new());
+        let mut trees = StagedTrees::default();
+        let mut planned = Vec::new();
+        let mut seen = BTreeSet::new();
         let mut needed: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
         for (entry, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
             let Some(name) = start.names.get(&entry.name).or(start.names.is_empty().then_some(&entry.name)) else {
@@ -39,8 +41,8 @@ impl feature::Backups {
             }
             let size = self.check_can_replace(volume, stored)?;
             let (growth, snapshots) = needed.entry(&volume.project).or_default();
-            (*growth, *snapshots) =
-                (growth.saturating_add(size.get().saturating_sub(volume.size.get())), *snapshots + 1);
+            *growth = growth.saturating_add(size.get().saturating_sub(volume.size.get()));
+            *snapshots += 1;
             self.projects().check_quota(&format!("volume {name}"), &volume.project, *growth)?;
             self.projects().check_snapshots(&volume.project, *snapshots)?;
             let safety =
@@ -67,7 +69,8 @@ impl feature::Backups {
 
     /// Does nothing for other jobs. If it is refused, as during a snapshot, the worker reports its end again.
     pub(super) fn finish_in_place(&mut self, job: &BackupJob) -> Result<(), CommandRejection> {
-        let (mut trees, mut restored) = (StagedTrees::default(), Vec::new());
+        let mut trees = StagedTrees::default();
+        let mut restored = Vec::new();
         for (volume, staging) in self.replaced_by(job) {
             self.snapshots().check_no_open_barrier(volume)?;
             self.recovery().check_not_dormant(volume.pool)?;

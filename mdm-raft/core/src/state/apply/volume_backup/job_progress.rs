@@ -25,7 +25,8 @@ use crate::{
 impl feature::Backups {
     /// Starts a queued job, or moves a running one to another worker. A moved backup keeps its bases, so that it resumes.
     pub(super) fn assign_backup_job(&mut self, assign: &proto::AssignBackupJob) -> Effect {
-        let (mut job, worker) = (self.unfinished_job(assign.job_id)?.clone(), SdcId(assign.sdc_id));
+        let mut job = self.unfinished_job(assign.job_id)?.clone();
+        let worker = SdcId(assign.sdc_id);
         let target = self.backup_target(job.target).filter(|target| self.backup_target_problem(target).is_none());
         if job.worker.map_or(0, SdcId::get) != assign.previous_sdc_id
             || !target.is_some_and(|target| target.workers.contains(&worker))
@@ -88,7 +89,8 @@ impl feature::Backups {
         }
         let finish = &self.tables().record_losses(&job, finish);
         self.tables().history.update(job.id, |finished| {
-            (finished.done_bytes, finished.stored_bytes) = (finish.done_bytes, finish.stored_bytes);
+            finished.done_bytes = finish.done_bytes;
+            finished.stored_bytes = finish.stored_bytes;
         });
         self.tables().update_known_damage(&job, finish);
         if job.kind.removes() {

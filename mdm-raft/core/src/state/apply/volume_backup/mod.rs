@@ -75,7 +75,8 @@ impl feature::Backups {
     /// Fails the jobs of a restored state and forgets its bases. Since the metadata backup, those jobs may have
     /// finished, the bases may have been deleted, and the retention may have been raised.
     pub(in crate::state) fn reset_backups_after_restore(&mut self, wall_ms: u64) {
-        let (revision, log_time) = (self.revision(), self.log_time());
+        let revision = self.revision();
+        let log_time = self.log_time();
         let context = Context { revision, previous: revision, log_time, wall_time_ms: wall_ms };
         for job in self.all_backup_jobs().cloned().collect::<Vec<_>>() {
             let why = "the cluster's metadata was restored from a backup in which this job was unfinished";

@@ -52,7 +52,8 @@ impl feature::Backups {
                 }
             }
         };
-        (schedule.runs.not_before, schedule.runs.is_retention_held) = (LogTime(0), false);
+        schedule.runs.not_before = LogTime(0);
+        schedule.runs.is_retention_held = false;
         if self.has_attributes() {
             // One that was made while the clock ran ahead prunes nothing until it is set again.
             schedule.runs.since_wall_ms = schedule.runs.since_wall_ms.min(context.wall_time_ms);

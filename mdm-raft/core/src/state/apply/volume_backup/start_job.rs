@@ -45,7 +45,8 @@ impl feature::Backups {
         if sources.len() > MAX_BARRIER_VOLUMES {
             return Err(validate::limit("backup", MAX_BARRIER_VOLUMES, "volumes in one backup"));
         }
-        let (mut names, mut origins) = (BTreeSet::new(), BTreeSet::new());
+        let mut names = BTreeSet::new();
+        let mut origins = BTreeSet::new();
         for source in sources {
             let volume = self.backed_up_volume(source)?;
             if !names.insert(volume.name.clone()) || !origins.insert(volume.origin) {
@@ -56,7 +57,8 @@ impl feature::Backups {
         }
         self.snapshots().check_snapshot_limits(sources.iter(), false)?;
         job.project = common_project(sources.iter().map(|source| source.project.as_str()));
-        let (suffix, writable) = (job.suffix(), sources.iter().filter(|source| !source.frozen).collect::<Vec<_>>());
+        let suffix = job.suffix();
+        let writable = sources.iter().filter(|source| !source.frozen).collect::<Vec<_>>();
         if !writable.is_empty() {
             let staged = self.volumes().stage_internal_snapshots(&writable, &suffix)?;
             job.barrier = Some(self.snapshots_mut().commit_staged_barrier(context, staged));
@@ -87,7 +89,8 @@ impl feature::Backups {
         }
         let pool = self.projects().pool_for(&object, &job.project, &self.resolve(EntityKind::Pool, &start.pool))?;
         let mut charged: BTreeMap<&str, u64> = BTreeMap::new();
-        let (mut staging, mut names) = (Vec::new(), BTreeSet::new());
+        let mut staging = Vec::new();
+        let mut names = BTreeSet::new();
         for (volume, stored) in std::mem::take(&mut job.volumes).into_iter().zip(&manifest.volumes) {
             let Some(name) = start.names.get(&volume.name).or(start.names.is_empty().then_some(&volume.name)) else {
                 continue;
@@ -118,7 +121,8 @@ impl feature::Backups {
         if self.volumes.len() + staging.len() > MAX_VOLUMES {
             return Err(validate::limit(object, MAX_VOLUMES, "volumes"));
         }
-        let (pool, suffix) = (pool.id, job.suffix());
+        let pool = pool.id;
+        let suffix = job.suffix();
         for (volume, name, size, stored) in staging {
             let name = internal_volume::name(&name, &suffix);
             let id = self.volumes_mut().add_empty_volume(context, name, pool, size, stored.wrapped_key.clone());
@@ -242,7 +246,8 @@ impl feature::Backups {
             settings: None,
             is_newest: self.has_attributes() && newest_of(VolumeId(volume.volume_id)) == Some(&backup),
         };
-        let (schedule, volumes) = (manifest.schedule.clone(), manifest.volumes.iter().map(volume).collect());
+        let schedule = manifest.schedule.clone();
+        let volumes = manifest.volumes.iter().map(volume).collect();
         let project = common_project(manifest.volumes.iter().map(|volume| volume.project.as_str()));
         Ok((BackupJob { backup, schedule, volumes, project, ..self.draft_job(context, kind, target) }, manifest))
     }

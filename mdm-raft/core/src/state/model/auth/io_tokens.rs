@@ -27,7 +27,8 @@ impl TokenChain {
     /// # Errors
     /// The id of the first record with a wrong link, or the id after the last record if the chain ends elsewhere.
     pub fn verify<'a>(&self, records: impl IntoIterator<Item = &'a IoToken>) -> Result<(), TokenId> {
-        let (mut link, mut last) = (self.anchor, TokenId::default());
+        let mut link = self.anchor;
+        let mut last = TokenId::default();
         for token in records {
             last = token.id;
             if token.link != token.link_after(link) {

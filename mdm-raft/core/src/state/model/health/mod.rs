@@ -79,14 +79,17 @@ pub struct UnreachableServer {
 impl Health {
     /// Returns the initial record, with status active, for a component without health history.
     pub fn active(component: Component, since: LogTime, revision: Revision) -> Self {
-        let (status, why, failures) = (Status::Active, String::new(), FailureHistory::default());
+        let status = Status::Active;
+        let why = String::new();
+        let failures = FailureHistory::default();
         Self { component, status, since, why, revision, failures, clock_ahead_ms: None, unreachable: Vec::new() }
     }
 }
 
 /// Describes a clock skew relative to the leader. A negative `ahead_ms` means that the clock is behind.
 pub fn describe_clock_skew(ahead_ms: i64) -> String {
-    let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
+    let ms = ahead_ms.unsigned_abs();
+    let side = if ahead_ms > 0 { "ahead of" } else { "behind" };
     let skew = format_ms(ms);
     // A console of release 0.4.0 recognizes this message by its first three words.
     format!(

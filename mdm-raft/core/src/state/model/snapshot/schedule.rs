@@ -92,7 +92,8 @@ impl Policy {
 
     /// Returns the retention level (such as hourly or daily) of the snapshot scheduled at `minute`.
     pub fn level(&self, minute: Minute) -> usize {
-        let (tick, mut period) = (minute.0 / u64::from(self.every_minutes), 1_u64);
+        let tick = minute.0 / u64::from(self.every_minutes);
+        let mut period = 1_u64;
         let periods = self.keep.iter().map(|keep| {
             period = period.saturating_mul((*keep).into());
             period

@@ -75,7 +75,8 @@ impl Calendar {
 
 fn minute_of_day(text: &str) -> Option<u32> {
     let (hour, minute) = text.split_once(':').filter(|(_, minute)| minute.len() == 2)?;
-    let (hour, minute): (u32, u32) = (hour.parse().ok()?, minute.parse().ok()?);
+    let hour: u32 = hour.parse().ok()?;
+    let minute: u32 = minute.parse().ok()?;
     (hour < 24 && minute < 60).then(|| hour * 60 + minute)
 }
 
@@ -86,7 +87,8 @@ fn weekdays(text: &str) -> Option<u8> {
     };
     text.split(',').try_fold(0, |mask, range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let (first, last) = (day(first)?, day(last)?);
+        let first = day(first)?;
+        let last = day(last)?;
         // A range of weekdays may wrap around the weekend, like fri-mon.
         Some((0..=(last + 7 - first) % 7).fold(mask, |mask, step| mask | (1 << ((first + step) % 7))))
     })

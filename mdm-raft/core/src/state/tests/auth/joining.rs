@@ -127,7 +127,8 @@ fn a_token_admits_one_process_of_its_type_until_it_expires() {
 #[test]
 fn only_a_named_token_replaces_a_component() {
     let mut world = secured();
-    let (first, second) = (world.token(proto::Part::Sds, ""), world.token(proto::Part::Sds, ""));
+    let first = world.token(proto::Part::Sds, "");
+    let second = world.token(proto::Part::Sds, "");
     world.joins(first, proto::Part::Sds, "rack1", 1);
     assert_eq!(world.refused(join(second, proto::Part::Sds, "rack1", 2)), ErrorCode::AlreadyExists);
     assert_eq!(world.joins(second, proto::Part::Sds, "", 2).0, 2, "a rejection consumes no token");
@@ -241,7 +242,8 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
         let token = world.token(proto::Part::Mgmt, name);
         world.joins(token, proto::Part::Mgmt, "", key).0
     };
-    let (first, second) = (joins(&mut world, "", 1), joins(&mut world, "", 2));
+    let first = joins(&mut world, "", 1);
+    let second = joins(&mut world, "", 2);
     // Expired join tokens are purged to make room, except those of web consoles.
     for _ in 0..MAX_JOIN_TOKENS {
         world.now += HOUR;
@@ -251,7 +253,8 @@ fn a_console_is_known_until_its_token_is_deleted_or_another_takes_its_name() {
     assert_eq!(world.state.auth().process_name(ProcessRole::Mgmt, second).as_deref(), Some("mgmt2"));
     assert_eq!(world.reloaded(), world.state);
 
-    let (successor, unused) = (joins(&mut world, "mgmt1", 3), world.token(proto::Part::Mgmt, "mgmt3"));
+    let successor = joins(&mut world, "mgmt1", 3);
+    let unused = world.token(proto::Part::Mgmt, "mgmt3");
     world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id: second }));
     let names = [first, second, unused, successor].map(|id| world.state.auth().process_name(ProcessRole::Mgmt, id));
     assert_eq!(names, [None, None, None, Some("mgmt1".to_owned())]);

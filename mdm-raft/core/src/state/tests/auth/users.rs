@@ -29,7 +29,8 @@ pub(crate) fn delete_user(name: &str) -> Body {
 }
 
 pub(crate) fn open_login(user_id: u64, code_id: u64) -> Body {
-    let (access_hash, refresh_hash) = (ACCESS.to_vec(), REFRESH.to_vec());
+    let access_hash = ACCESS.to_vec();
+    let refresh_hash = REFRESH.to_vec();
     Body::OpenLogin(proto::OpenLogin { user_id, access_hash, refresh_hash, code_id, from: "10.0.0.1".into() })
 }
 

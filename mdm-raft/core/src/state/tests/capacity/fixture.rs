@@ -60,7 +60,8 @@ impl Cluster {
         world.ok(Body::CreateDomain(proto::CreateDomain { name: "d".into(), if_not_exists: false }));
         POOLS.iter().for_each(|pool| drop(world.ok(create_pool(pool, 2, pg_count))));
         for (n, (fault_set, sizes)) in (1..).zip(servers) {
-            let (name, fault_set) = (format!("s{n}"), (*fault_set).to_owned());
+            let name = format!("s{n}");
+            let fault_set = (*fault_set).to_owned();
             world.ok(Body::CreateSds(proto::CreateSds { name, fault_set, ..Default::default() }));
             let device = |at: u8| proto::OpenedDevice {
                 capacity_bytes: sizes[usize::from(at)] * MIB,
@@ -74,7 +75,8 @@ impl Cluster {
             }));
         }
         for pool in POOLS {
-            let (name, pool) = (pool.to_owned(), pool.to_owned());
+            let name = pool.to_owned();
+            let pool = pool.to_owned();
             world.ok(Body::CreateVolume(proto::CreateVolume { name, pool, size_bytes: GIB / 4, ..Default::default() }));
         }
         Self { world, data: BTreeMap::new(), stored: BTreeMap::new(), injected: None }
@@ -91,7 +93,8 @@ impl Cluster {
         for chunk in chunks {
             let pg = PgId { pool: volume.pool, index: pg_of(volume.vtree, ChunkIndex(chunk), pg_count) };
             let share = self.data.entry((pg, volume.id)).or_default();
-            (share.allocated, share.written) = (share.allocated + MIB, share.written + MIB);
+            share.allocated += MIB;
+            share.written += MIB;
         }
     }
 
@@ -185,7 +188,8 @@ impl Cluster {
 
     /// Bytes of a new volume that a pool stores before it refuses a chunk, once its backfills are finished.
     pub(super) fn writes_until_full(&self, pool: &str, tree: VtreeId) -> u64 {
-        let (state, pool) = (&self.world.state, self.pool(pool));
+        let state = &self.world.state;
+        let pool = self.pool(pool);
         let mut free = vec![0; state.all_devices().len() + 1];
         state.all_devices().for_each(|device| free[device.id.get() as usize] = for_clients(device));
         let mut targets: Vec<Vec<usize>> = Vec::new();

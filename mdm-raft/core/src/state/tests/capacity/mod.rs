@@ -124,7 +124,8 @@ fn snapshots_count_with_their_volume_until_it_is_deleted() {
     cluster.world.ok(clone("p@s", "c"));
     [("p", 0..10), ("p@s", 10..14), ("c", 14..15)].into_iter().for_each(|(name, chunks)| cluster.write(name, chunks));
     let allocated = |cluster: &mut Cluster, name: &str| {
-        let (device_reports, volume) = (cluster.reports(), volume(&cluster.world, name));
+        let device_reports = cluster.reports();
+        let volume = volume(&cluster.world, name);
         cluster.world.state.capacity().allocations([volume].into_iter(), &device_reports)[&volume.id]
             .allocated
             .map(|bytes| bytes.get() / MIB)

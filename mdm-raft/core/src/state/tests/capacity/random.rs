@@ -59,7 +59,8 @@ fn run(seed: u64, injected: Option<Bug>) -> Result<(), String> {
 
 fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut ChaCha8Rng, number: u64) {
     let pool = *POOLS.choose(random).unwrap();
-    let (first, world) = (number << 10, &mut cluster.world);
+    let first = number << 10;
+    let world = &mut cluster.world;
     world.now += 3_600_000;
     match random.random_range(0..12) {
         0..3 => cluster.write(pool, first..first + random.random_range(1..200)),
@@ -95,7 +96,8 @@ fn step(cluster: &mut Cluster, planner_state: &mut BalancerState, random: &mut C
 }
 
 fn check_used(cluster: &mut Cluster, pool: &str) -> Result<(), String> {
-    let (device_reports, expected) = (cluster.reports(), cluster.bytes_in(pool));
+    let device_reports = cluster.reports();
+    let expected = cluster.bytes_in(pool);
     let state = &cluster.world.state;
     let used = state.capacity().pool_space(cluster.pool(pool), &device_reports).used.get();
     if used != expected {
@@ -110,14 +112,16 @@ fn check_used(cluster: &mut Cluster, pool: &str) -> Result<(), String> {
 }
 
 fn check_left(cluster: &mut Cluster, pool: &str, tree: VtreeId) -> Result<(), String> {
-    let (space, stored) = (cluster.space(pool), cluster.writes_until_full(pool, tree));
+    let space = cluster.space(pool);
+    let stored = cluster.writes_until_full(pool, tree);
     let left = space.left.unwrap().writable.get();
     if stored.abs_diff(left) > left / 20 {
         return Err(format!("LEFT of pool {pool} is {left}, and it stored {stored}"));
     }
     // A lost device does not limit writes. Otherwise only the uneven sizes of placement groups let the sum exceed
     // CAPACITY.
-    let (is_whole, capacity) = (cluster.world.state.all_devices().all(|device| device.alive), space.capacity.get());
+    let is_whole = cluster.world.state.all_devices().all(|device| device.alive);
+    let capacity = space.capacity.get();
     if is_whole && left + space.used.get() > capacity + capacity / 100 {
         return Err(format!("CAPACITY of pool {pool} is less than USED and LEFT: {space:?}"));
     }

@@ -87,7 +87,8 @@ fn old_labels_become_attributes_and_leave_all_labels_to_the_user() {
 
 #[test]
 fn an_attribute_suits_its_object_and_is_removed_by_its_zero_value() {
-    let (mut world, [(.., attributes), _]) = (world(), samples());
+    let mut world = world();
+    let [(.., attributes), _] = samples();
     assert_eq!(world.refused(set(Schedule, &attributes)), ErrorCode::Invalid);
     world.ok(set(Volume, &attributes));
     world.ok(set(Volume, &Attributes { csi_iops_limit: Some(0), ..Default::default() }));

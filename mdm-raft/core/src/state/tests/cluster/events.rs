@@ -78,7 +78,8 @@ fn the_oldest_events_are_dropped_and_tokens_create_none() {
     }));
     assert_eq!(newest(&world), before);
     for n in 0..=MAX_EVENTS as u64 {
-        let (revision, at) = (Revision(world.revision + n), LogTime(world.now));
+        let revision = Revision(world.revision + n);
+        let at = LogTime(world.now);
         world.state.events.put(Event { revision, at, ..before.clone() });
     }
     world.ok(create_sdc("d"));

@@ -135,7 +135,8 @@ fn large_outcomes_count_as_several() {
         (code(&outcome), outcome.encoded_len())
     };
     let answers = (1..100).take_while(|sequence| ask(*sequence, 0).0.is_none()).count() as u64;
-    let (kept, length) = (answers as usize, ask(1, 0).1);
+    let kept = answers as usize;
+    let length = ask(1, 0).1;
     assert!((4..=5).contains(&((kept * length) >> 20)), "{kept} of {length} bytes");
     assert_eq!(ask(answers + 2, answers).0, None, "acknowledged outcomes free their space");
     world.state.invariants().check().unwrap();

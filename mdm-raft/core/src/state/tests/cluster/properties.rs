@@ -29,7 +29,8 @@ fn map_if(sdc: &str, change: impl FnOnce(&mut proto::MapVolumeIf)) -> Body {
 
 #[test]
 fn a_change_by_id_spares_the_volume_that_took_over_the_name() {
-    let (mut world, kind) = (world(), proto::Object::Volume);
+    let mut world = world();
+    let kind = proto::Object::Volume;
     world.ok(Body::Rename(proto::Rename { kind: kind.into(), name: "id:1".into(), new_name: "old".into() }));
     world.ok(create_volume("v", GIB));
     world.ok(delete(kind, "id:1"));

@@ -44,7 +44,8 @@ fn spaces(world: &World, used: u64) -> DeviceReports {
 
 fn tell(world: &World, reports: &mut DeviceReports, index: u32, report: CodedPgReport) {
     let config = &world.pg(index).config;
-    let (primary, report) = (config.primary.unwrap(), CodedPgReport { index, epoch: config.epoch.get(), ..report });
+    let primary = config.primary.unwrap();
+    let report = CodedPgReport { index, epoch: config.epoch.get(), ..report };
     reports.coded.record(&world.state, SdsId(primary.get()), primary, &[report]);
 }
 
@@ -98,7 +99,8 @@ fn no_figure_changes_because_servers_are_down() {
         let mut random = rng(seed);
         let (k, m) = [(2, 1), (4, 2)][random.random_range(0..2)];
         let mut servers: Vec<u8> = (1..=(k + m) as u8 + random.random_range(0..3)).collect();
-        let (mut world, mut reports) = (with_servers(servers.len() as u8), DeviceReports::default());
+        let mut world = with_servers(servers.len() as u8);
+        let mut reports = DeviceReports::default();
         for n in servers.iter().copied() {
             let Body::RegisterComponent(mut register) = register_sds(n, n, 1) else { unreachable!() };
             let mib: u64 = random.random_range(1_000..40_000);
@@ -157,9 +159,11 @@ fn figures_are_unknown_until_primaries_report_and_hold_through_failovers_and_spl
 #[test]
 fn only_a_primarys_own_server_reports_a_pg() {
     let world = coded((2, 1), 3, 1);
-    let (pg, mut reports) = (world.pg(0), spaces(&world, 0));
+    let pg = world.pg(0);
+    let mut reports = spaces(&world, 0);
     let report = CodedPgReport { epoch: pg.config.epoch.get(), ..sealed(1) };
-    let (primary, other) = (pg.config.primary.unwrap(), pg.replicas[2]);
+    let primary = pg.config.primary.unwrap();
+    let other = pg.replicas[2];
     reports.coded.record(&world.state, SdsId(other.get()), other, &[report]);
     reports.coded.record(&world.state, SdsId(other.get()), primary, &[report]);
     reports.coded.record(&world.state, SdsId(primary.get()), primary, &[CodedPgReport { index: u32::MAX, ..report }]);
@@ -227,7 +231,8 @@ fn a_move_needs_room_for_the_sealed_size_in_a_coded_pool_and_for_the_whole_data_
         let primary = world.state.pgs_of(volume.pool).next().unwrap().config.primary.unwrap();
         let volumes = [(volume.id.get(), mib * written)].into();
         let allocated = VolumeCensus { allocated_blocks: mib * BLOCKS_PER_MIB, ..Default::default() };
-        let (allocations, revision) = ([(volume.id.get(), allocated)].into(), world.state.revision().get());
+        let allocations = [(volume.id.get(), allocated)].into();
+        let revision = world.state.revision().get();
         let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, allocations, revision, ..Default::default() };
         reports.counts.insert(primary, Arc::new(census));
         world.state.capacity().admit(Operation::Move { volume: name, pool, copied: &BTreeMap::new() }, &reports).is_ok()

@@ -90,7 +90,8 @@ fn too_few_shards_are_critical_and_name_the_volumes() {
 fn a_pool_with_unavailable_pgs_cannot_heal_and_its_rebuild_has_no_eta() {
     let (mut world, devices) = one_pg((4, 2), 9);
     let outlook = |world: &World| {
-        let (state, pool) = (&world.state, world.state.pool(POOL).unwrap());
+        let state = &world.state;
+        let pool = world.state.pool(POOL).unwrap();
         let eta_ms =
             state.rebuild().job_eta_ms(state.rebuild().open_rebuild(POOL).unwrap(), state.log_time(), Some(5_000));
         (state.capacity().coding_status(pool, &DeviceReports::default()).unwrap().can_heal, eta_ms)

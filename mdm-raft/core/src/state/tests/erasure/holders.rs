@@ -80,7 +80,8 @@ fn failures_are_counted_down_to_k_holders() {
 #[test]
 fn a_proposal_about_holders_is_checked() {
     let (mut world, devices) = one_pg((4, 2), 7);
-    let (holder, outsider) = (devices[4], devices[6]);
+    let holder = devices[4];
+    let outsider = devices[6];
     seal_without(&mut world, holder);
     let audited = message(current(&world.state, id(holder)));
     let before = world.pg(0).clone();
@@ -205,7 +206,8 @@ fn the_invariants_find_bad_holders() {
         let verdict = check(&state);
         assert!(verdict.as_ref().is_err_and(|why| why.contains(words)), "planted {words:?}, found {verdict:?}");
     };
-    let (holder, outsider) = (current(&world.state, id(devices[3])), id(devices[6]));
+    let holder = current(&world.state, id(devices[3]));
+    let outsider = id(devices[6]);
     found(
         &|pg| pg.config.in_sync[2] = holder,
         |state| state.invariants().check(),

@@ -47,7 +47,8 @@ fn report_full(world: &mut World, n: u8) -> usize {
 
 /// Plays the leader and the primaries until nothing moves.
 fn settle(world: &mut World) {
-    let (mut balancer, mut quiet) = (BalancerState::default(), 0);
+    let mut balancer = BalancerState::default();
+    let mut quiet = 0;
     for _ in 0..200 {
         world.now += HOUR_MS;
         let before = world.state.revision();
@@ -273,7 +274,8 @@ fn the_planners_grow_drain_and_heal_a_coded_pool() {
 fn a_moved_disk_keeps_its_position_until_it_is_moved_apart() {
     let (mut world, devices) = one_pg((4, 2), 7);
     world.ok(set(Setting::RebalanceAuto, 0));
-    let (host, moved) = (devices[4], devices[5]);
+    let host = devices[4];
+    let moved = devices[5];
     stop(&mut world, &[moved]);
     world.ok(Body::AdoptDevice(proto::AdoptDevice {
         sds_id: host.into(),

@@ -52,7 +52,9 @@ fn register_as(n: u8, process: u8, version: &str) -> Body {
 #[test]
 fn every_scheme_is_placed_apart_with_equal_shares_of_each_position() {
     for scheme in Scheme::ALL {
-        let (k, m, width) = (scheme.data_shards(), scheme.parity_shards(), scheme.total_shards());
+        let k = scheme.data_shards();
+        let m = scheme.parity_shards();
+        let width = scheme.total_shards();
         for servers in [width, width + 3] {
             let world = coded((k as u32, m as u32), servers as u8, 64);
             assert_eq!((pool(&world).copies as usize, pool(&world).min_in_sync as usize), (m + 1, m));
@@ -196,7 +198,8 @@ fn a_split_keeps_the_positions_and_the_complete_holders() {
 #[test]
 fn a_volume_starts_at_layer_1_and_its_tree_ends_with_it() {
     let mut world = coded((2, 1), 3, 1);
-    let (tree, first) = (volume(&world, "v").vtree, LayerId(1));
+    let tree = volume(&world, "v").vtree;
+    let first = LayerId(1);
     assert_eq!((volume(&world, "v").layer, volume(&world, "v").head), (LayerId(0), first));
     let layers = &world.state.snapshots().tree(tree).unwrap().layers;
     assert_eq!((layers.live.len(), layers.resolve(LayerId(0))), (1, LayerResolution::Live(first)));

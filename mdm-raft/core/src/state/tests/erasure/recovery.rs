@@ -36,7 +36,8 @@ fn report_with_trees(world: &mut World, lost: &World, n: u8) {
     let Body::ReportGroups(groups) = report(world, &lost.state, n, 100 + n, 2) else { unreachable!() };
     world.ok(Body::ReportGroups(proto::ReportGroups { trees: persisted_trees(&lost.state), ..groups }));
     let Body::RegisterComponent(mut register) = register_sds(n, 100 + n, 2) else { unreachable!() };
-    (register.devices[0].device_id, register.devices[0].sorted_pool_id) = (n.into(), POOL.get());
+    register.devices[0].device_id = n.into();
+    register.devices[0].sorted_pool_id = POOL.get();
     world.ok(Body::RegisterComponent(register));
 }
 
@@ -79,7 +80,8 @@ fn a_catalog_without_the_scheme_or_with_an_unknown_one_is_not_adopted() {
     let backup = lost.state.dump();
     lost.ok(create_volume("w", GIB));
     for erasure in [None, Some(pb::ErasureScheme { data_shards: 16, parity_shards: 4 })] {
-        let (mut world, mut catalog) = (restored(&backup), full_map(&lost.state, lost.state.revision()));
+        let mut world = restored(&backup);
+        let mut catalog = full_map(&lost.state, lost.state.revision());
         catalog.pools[0].erasure = erasure;
         upload(&mut world, 1, &catalog);
         assert!(world.state.event(world.last_revision).unwrap().what.contains("erasure scheme"));

@@ -54,7 +54,8 @@ fn a_crawling_disk_is_dispensable_only_if_every_pg_takes_writes_without_it() {
 
 #[test]
 fn primaries_leave_a_slow_disk_under_any_leader_until_it_has_recovered() {
-    let (mut world, mut balancer) = (cluster(4), BalancerState::default());
+    let mut world = cluster(4);
+    let mut balancer = BalancerState::default();
     assert_eq!(watch(&mut world, &mut balancer, 20), 0);
     world.ok(judge(2, "slow"));
     watch(&mut world, &mut balancer, 1);

@@ -85,7 +85,9 @@ fn an_excluded_replica_is_stale_after_activation() {
 fn an_activation_is_of_one_epoch_and_by_its_primary() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
-    let (id, epoch, since) = (world.pg(pg).id, world.pg(pg).config.epoch, world.pg(pg).since);
+    let id = world.pg(pg).id;
+    let epoch = world.pg(pg).config.epoch;
+    let since = world.pg(pg).since;
     let activation = |epoch: Epoch| proto::Proposal {
         pool_id: id.pool.get(),
         index: id.index.get(),
@@ -135,7 +137,8 @@ fn an_emptied_or_unassigned_replica_is_not_chosen() {
     let (mut world, pg) = three();
     world.ok(lost(1, 1));
     // A replica that has all acknowledged writes stays assigned, so this move is rejected.
-    let (id, epoch) = (world.pg(pg).id, world.pg(pg).config.epoch.get());
+    let id = world.pg(pg).id;
+    let epoch = world.pg(pg).config.epoch.get();
     let step = proto::CopyMove { index: id.index.get(), expected_epoch: epoch, from_device_id: 1, to_device_id: 3 };
     world.ok(move_replicas(vec![step]));
     assert!(world.pg(pg).replicas.contains(&DeviceId(1)));
@@ -226,7 +229,9 @@ impl Model {
     fn propose(&mut self, pg: &Pg, proposal: proto::Proposal) {
         let Some(primary) = pg.config.primary.and_then(|device| pg.config.member(device)) else { return };
         let (process, _) = self.incarnations[&(primary.sds.get() as u8)];
-        let (pool_id, index, expected_epoch) = (pg.id.pool.get(), pg.id.index.get(), pg.config.epoch.get());
+        let pool_id = pg.id.pool.get();
+        let index = pg.id.index.get();
+        let expected_epoch = pg.config.epoch.get();
         let proposal = proto::Proposal { pool_id, index, expected_epoch, ..proposal };
         self.world.propose(primary.sds.get() as u8, process, proposal);
     }
@@ -276,7 +281,8 @@ impl Model {
 }
 
 fn run_random_history(seed: u64, answers_early: bool) -> (u64, u64) {
-    let (mut rng, mut model) = (rng(seed), Model::new(answers_early));
+    let mut rng = rng(seed);
+    let mut model = Model::new(answers_early);
     for _ in 0..400 {
         model.world.now += rng.random_range(0..400_000_u64);
         model.step(&mut rng);
@@ -286,10 +292,14 @@ fn run_random_history(seed: u64, answers_early: bool) -> (u64, u64) {
 
 #[test]
 fn no_primary_lacks_an_acknowledged_write() {
-    let (mut writes, mut chosen, mut runs) = (0, 0, 0);
+    let mut writes = 0;
+    let mut chosen = 0;
+    let mut runs = 0;
     for seed in Seeds::half_fixed(30).and(&[17_798_190_030_820_661_914]) {
         let (more, fallen_back) = run_random_history(seed, false);
-        (writes, chosen, runs) = (writes + more, chosen + fallen_back, runs + 1);
+        writes += more;
+        chosen += fallen_back;
+        runs += 1;
     }
     println!("{writes} writes, {chosen} fallback replicas chosen");
     assert!(runs < 10 || (chosen > 0 && writes > 0), "the runs had no writes or no fallback");

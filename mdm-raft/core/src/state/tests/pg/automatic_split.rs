@@ -114,7 +114,9 @@ fn a_split_waits_for_the_moves_in_flight() {
 
 #[test]
 fn constant_snapshots_delay_each_split_for_half_a_minute_and_lose_one_attempt_to_it() {
-    let (mut world, mut balancer, mut split_at) = (automatic_with(9), BalancerState::default(), Vec::new());
+    let mut world = automatic_with(9);
+    let mut balancer = BalancerState::default();
+    let mut split_at = Vec::new();
     let began = world.now;
     for poll in 0..9 {
         world.now = began + poll * 10_000;
@@ -241,7 +243,8 @@ fn a_pool_that_has_outgrown_the_most_pgs_is_a_notice() {
 
 #[expect(clippy::disallowed_methods, reason = "the time is only printed")]
 fn timed<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let (began, result) = (Instant::now(), work());
+    let began = Instant::now();
+    let result = work();
     println!("{what}: {:.0?}", began.elapsed());
     result
 }
@@ -255,7 +258,8 @@ fn the_leader_splits_and_plans_for_100_servers() {
         timed("split", || world.ok(split));
     }
     assert_eq!(world.state.all_pgs().len(), 16_384);
-    let (mut balancer, now) = (balancer(&world), LogTime(world.now));
+    let mut balancer = balancer(&world);
+    let now = LogTime(world.now);
     timed("primaries", || balancer.commands(&world.state, now));
     let inputs = timed("inputs of the rebalance", || MoveInputs::all(&world.state, &balancer, now));
     let moves = timed("rebalance", || inputs[0].command().0.into_iter().collect());

@@ -167,7 +167,8 @@ fn unnecessary_or_impossible_promotions_are_rejected() {
     assert_eq!(world.refused(freeze(pg, 1)), ErrorCode::Precondition, "not in service");
     assert_eq!(world.refused(freeze(999, 2)), ErrorCode::NotFound);
     let healthy = world.state.all_pgs().find(|pg| pg.config.primary.is_some()).unwrap();
-    let (index, device) = (healthy.id.index.get(), healthy.replicas[0].get());
+    let index = healthy.id.index.get();
+    let device = healthy.replicas[0].get();
     assert_eq!(world.refused(freeze(index, device)), ErrorCode::Precondition, "the PG needs no promotion");
     world.ok(freeze(pg, 2));
     assert!(!world.state.pgs().old_replicas_are_dead(world.pg(pg)), "the old process may still be running");

@@ -127,7 +127,8 @@ fn invalid_transfers_are_rejected_individually() {
     let mut world = World::with_sds(3);
     world.ok(create_volume("v", GIB));
     let pg = world.pg(0).clone();
-    let (primary, backup) = (pg.replicas[0].get(), pg.replicas[1].get());
+    let primary = pg.replicas[0].get();
+    let backup = pg.replicas[1].get();
     let third = 6 - primary - backup;
     let refused = |world: &mut World, step, words: &str| {
         let before = world.state.clone();

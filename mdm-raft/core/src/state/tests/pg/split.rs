@@ -69,7 +69,8 @@ fn without_split_support(body: Body) -> Body {
 /// Registers SDS `n` with a store that has `pg_count` PGs.
 fn register_with_pg_count(n: u8, process: u8, incarnation: u64, pg_count: u32) -> Body {
     let Body::RegisterComponent(mut start) = register_sds(n, process, incarnation) else { unreachable!() };
-    (start.devices[0].pg_count, start.devices[0].sorted_pool_id) = (pg_count, POOL.get());
+    start.devices[0].pg_count = pg_count;
+    start.devices[0].sorted_pool_id = POOL.get();
     Body::RegisterComponent(start)
 }
 

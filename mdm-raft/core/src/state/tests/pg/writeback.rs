@@ -138,7 +138,8 @@ fn a_closed_device_has_no_unflushed_writes() {
     world.ok(start_without(2, 12));
     assert_eq!(present(&world, pg).1, None, "the old process may still be running");
     let Body::RefuseDevice(mut busy) = refuse(2, 12) else { unreachable!() };
-    (busy.closed, busy.why) = (false, "another process uses it".into());
+    busy.closed = false;
+    busy.why = "another process uses it".into();
     world.ok(Body::RefuseDevice(busy));
     assert_eq!(present(&world, pg).1, None);
     world.ok(refuse(2, 12));

@@ -124,7 +124,8 @@ impl Run {
         if kind < 12 {
             return Some(next(&mut self.rng, &self.world, &mut self.generator));
         }
-        let (rng, state) = (&mut self.rng, &self.world.state);
+        let rng = &mut self.rng;
+        let state = &self.world.state;
         let pg = *Vec::from_iter(state.all_pgs()).choose(rng)?;
         let holder = state.device(*pg.replicas.choose(rng)?)?;
         let other = *Vec::from_iter(state.all_devices()).choose(rng)?;
@@ -287,7 +288,8 @@ fn count_cases(state: &State, before: &[Pg], coverage: &mut Coverage) {
 
 #[test]
 fn any_command_sequence_keeps_the_invariants_of_coded_pools() {
-    let (mut coverage, mut runs) = (Coverage::new(), 0);
+    let mut coverage = Coverage::new();
+    let mut runs = 0;
     for seed in Seeds::fixed(40) {
         runs += 1;
         Run::new(seed).run(&mut coverage);

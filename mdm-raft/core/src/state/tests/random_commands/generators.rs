@@ -50,7 +50,8 @@ fn random_proposal(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
             activate: true,
             ..Default::default()
         }];
-        let (sds_id, process_id) = (primary.sds.get(), process.as_bytes().to_vec());
+        let sds_id = primary.sds.get();
+        let process_id = process.as_bytes().to_vec();
         return Some(Body::ReconfigurePgs(proto::ReconfigurePgs { sds_id, process_id, proposals }));
     }
     let mut in_sync = pg.config.in_sync.clone();
@@ -243,7 +244,8 @@ fn random_device_refusal(rng: &mut ChaCha8Rng, generator: &GeneratorState) -> Bo
     let Body::RefuseDevice(mut refuse) = refuse(n, generator.starts.get(&n).map_or(0, |start| start.0)) else {
         unreachable!()
     };
-    (refuse.asks, refuse.closed) = (rng.random_bool(0.3), rng.random_bool(0.8));
+    refuse.asks = rng.random_bool(0.3);
+    refuse.closed = rng.random_bool(0.8);
     Body::RefuseDevice(refuse)
 }
 
@@ -367,7 +369,8 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
             12 => Body::CreateSnapshot(proto::CreateSnapshot { volume: name(rng, "v", 6), name: name(rng, "snap", 3) }),
             13 => {
                 let state = rng.random_range(1..=4);
-                let (volume_id, snapshot_id) = (rng.random_range(1..=6), rng.random_range(1..=8));
+                let volume_id = rng.random_range(1..=6);
+                let snapshot_id = rng.random_range(1..=8);
                 Body::SetSnapshotState(proto::SetSnapshotState { volume_id, snapshot_id, state })
             }
             14 => assign(rng.random_range(1..=8), "p"),

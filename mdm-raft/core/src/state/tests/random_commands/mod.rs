@@ -123,7 +123,8 @@ const LIVE_MOVE_SEEDS: [u64; 2] = [6_400_895_759_778_662_797, 12_453_840_752_613
 fn a_session_table_that_drops_outcomes_is_detected() {
     for seed in 0..5 {
         let found = std::panic::catch_unwind(|| {
-            let (mut rng, mut world) = (rng(seed), World::with_sds(4));
+            let mut rng = rng(seed);
+            let mut world = World::with_sds(4);
             let mut generator = GeneratorState { forgets: true, ..start(&mut world) };
             for _ in 0..STEPS {
                 let body = next(&mut rng, &world, &mut generator);
@@ -147,11 +148,17 @@ fn tokens_verify(world: &World) -> bool {
 
 #[test]
 fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
-    let (mut runs, mut rotations) = (0, 0);
+    let mut runs = 0;
+    let mut rotations = 0;
     // Guard against a vacuous test: some runs must lose and rebuild replicas.
     let mut rebuilds = 0;
-    let (mut moves, mut arrivals, mut transfers, mut maintenances, mut splits) = (0, 0, 0, 0, 0);
-    let (mut made, mut void) = (0, 0);
+    let mut moves = 0;
+    let mut arrivals = 0;
+    let mut transfers = 0;
+    let mut maintenances = 0;
+    let mut splits = 0;
+    let mut made = 0;
+    let mut void = 0;
     // Every other run uses a writeback pool, which also tracks lost unflushed writes (safety rule S14).
     let policies = [proto::WritePolicy::Sync, proto::WritePolicy::Writeback];
     let found =
@@ -160,18 +167,23 @@ fn any_command_sequence_keeps_the_invariants_and_reloads_at_any_point() {
     for (seed, policy) in found.chain(Seeds::half_fixed(62).map(|seed| (seed, policy_of(seed)))) {
         let mut rng = rng(seed);
         let mut twin_rng = crate::test_seeds::rng(seed);
-        let (mut world, mut twin) = (World::with_policy(4, policy), World::with_policy(4, policy));
-        let (mut generator, mut twin_generator) = (start(&mut world), start(&mut twin));
+        let mut world = World::with_policy(4, policy);
+        let mut twin = World::with_policy(4, policy);
+        let mut generator = start(&mut world);
+        let mut twin_generator = start(&mut twin);
         // Half of the runs take snapshots, under both write policies.
         let snapshots = seed & 2 != 0 && !REGRESSION_SEEDS.iter().chain(&LIVE_MOVE_SEEDS).any(|old| *old == seed);
-        (generator.snapshots, twin_generator.snapshots) = (snapshots, snapshots);
+        generator.snapshots = snapshots;
+        twin_generator.snapshots = snapshots;
         for step in 0..STEPS {
             let before = epochs(&world);
             let on_their_way = moving(&world);
             world.now += rng.random_range(0..5_000_u64);
             let body = next(&mut rng, &world, &mut generator);
-            let (is_transfer, is_split) = (matches!(body, Body::MoveLeads(_)), matches!(body, Body::DoubleGroups(_)));
-            let (is_move, rest) = (matches!(body, Body::MoveCopies(_)), matches!(body, Body::EnterMaintenance(_)));
+            let is_transfer = matches!(body, Body::MoveLeads(_));
+            let is_split = matches!(body, Body::DoubleGroups(_));
+            let is_move = matches!(body, Body::MoveCopies(_));
+            let rest = matches!(body, Body::EnterMaintenance(_));
             let barriers = world.state.snapshots().all_barriers().filter(|barrier| barrier.void.is_none()).count();
             let ends = matches!(body, Body::EndCut(_));
             apply_with_retry(&mut rng, &mut world, &mut generator, body, seed);

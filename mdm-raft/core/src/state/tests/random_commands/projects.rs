@@ -39,7 +39,9 @@ fn random_assignment(rng: &mut ChaCha8Rng, world: &World) -> Option<Body> {
 
 /// Returns how many commands of a project succeeded. With `is_confined` false, their project is not passed on.
 fn run(seed: u64, is_confined: bool) -> usize {
-    let (mut rng, mut world, mut successes) = (rng(seed), World::with_sds(4), 0);
+    let mut rng = rng(seed);
+    let mut world = World::with_sds(4);
+    let mut successes = 0;
     let mut generator = GeneratorState { snapshots: true, ..start(&mut world) };
     for name in PROJECTS {
         let change = Some(ProjectChange { quota_bytes: Some(QUOTA), ..Default::default() });

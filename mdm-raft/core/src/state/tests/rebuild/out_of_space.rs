@@ -103,7 +103,8 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     world.ok(lost(3, 3));
     let pg = first_on(&world, 3);
     let mut others = [1, 2, 4].into_iter().filter(|n| !pg.replicas.contains(&DeviceId(*n)));
-    let (third, fourth) = (others.next().unwrap(), others.next().unwrap());
+    let third = others.next().unwrap();
+    let fourth = others.next().unwrap();
     let [began] = results(&mut world, move_replicas(vec![step(&pg, 3, 5)])).try_into().unwrap();
     assert!(began.accepted, "{}", began.why);
     assert_eq!(report(&mut world, &[(pg.id, 5)]), 1);
@@ -116,7 +117,8 @@ fn a_replica_on_a_full_device_gets_another_target_or_one_event() {
     let last = third + fourth - target.get();
     assert_eq!(report(&mut world, &[(pg.id, target.get())]), 1);
     assert!(now(&world, pg.id).replicas.contains(&DeviceId(last)));
-    let (epoch, at) = (now(&world, pg.id).config.epoch, world.last_revision);
+    let epoch = now(&world, pg.id).config.epoch;
+    let at = world.last_revision;
     assert_eq!(report(&mut world, &[(pg.id, last)]), 1);
     assert_eq!(now(&world, pg.id).config.epoch, epoch, "the epoch does not change needlessly");
     assert!(last_event_text(&world).contains("no other device can take them"), "{}", last_event_text(&world));

@@ -65,7 +65,8 @@ fn reports(world: &mut World, n: u8, known: &State) -> Body {
     let pool = known.pool(device.pool.unwrap()).unwrap();
     let incarnation = device.incarnation.get() + 1;
     let Body::ReportGroups(mut groups) = report(world, known, n, 100 + n, incarnation) else { unreachable!() };
-    (groups.sorted_pool_id, groups.pg_count) = (pool.id.get(), pool.pg_count);
+    groups.sorted_pool_id = pool.id.get();
+    groups.pg_count = pool.pg_count;
     groups.groups.iter_mut().for_each(|group| group.generation = known.cluster().unwrap().generation.get());
     world.ok(Body::ReportGroups(groups));
     register_sds(n, 100 + n, incarnation)
@@ -405,10 +406,12 @@ fn a_removed_server_sends_no_catalog_once_a_newer_one_is_known() {
 fn a_protection_of_after_the_backup_is_not_extended_by_the_age_of_the_backup() {
     let (mut before, backup) = backed_up();
     take_snapshots(&mut before, &[("db", "a")]);
-    let (mut world, mut catalog) = (restored(&backup.dump()), catalog(&before.state));
+    let mut world = restored(&backup.dump());
+    let mut catalog = catalog(&before.state);
     let snapshot = catalog.volumes.last_mut().unwrap();
     // Commands of the tests have the wall-clock time 1,700,000,000,000.
-    (snapshot.protected_until_ms, snapshot.protected_until_log_ms) = (1_700_000_060_000, 200 * 86_400_000);
+    snapshot.protected_until_ms = 1_700_000_060_000;
+    snapshot.protected_until_log_ms = 200 * 86_400_000;
     upload(&mut world, 1, &catalog);
     let protection = world.state.volume_by_name("db@a").unwrap().protected.unwrap();
     assert_eq!(protection.until.get(), world.state.log_time().get() + 60_000);
@@ -439,7 +442,8 @@ fn one_upload_runs_at_a_time_and_an_abandoned_one_gives_way() {
     let older = catalog(&before.state);
     before.ok(create_volume("newer", GIB));
     let mut world = restored(&backup.dump());
-    let (slow, newest) = (parts(&world, 1, &older), parts(&world, 2, &catalog(&before.state)));
+    let slow = parts(&world, 1, &older);
+    let newest = parts(&world, 2, &catalog(&before.state));
     world.ok(slow[0].clone());
     world.ok(newest[0].clone());
     world.ok(newest[0].clone());
@@ -468,7 +472,8 @@ fn an_invalid_catalog_changes_nothing_and_raises_a_critical_event() {
         (|it| it.devices[0].uuid = vec![9; 16], "different UUID"),
     ];
     for (plant, words) in plants {
-        let (mut world, mut wrong) = (restored(&backup.dump()), catalog(&before.state));
+        let mut world = restored(&backup.dump());
+        let mut wrong = catalog(&before.state);
         let unchanged = full_map(&world.state, 0.into());
         plant(&mut wrong);
         upload(&mut world, 1, &wrong);

@@ -54,7 +54,9 @@ fn revisions_between_an_election_and_its_mark_belong_to_no_earlier_leadership() 
     older.ok(begin(7));
     let lost = older.state.revision().next();
     let followed = HistoryPosition { revision: lost, ..older.state.recovery().log_point() };
-    let (state, revision, now) = (older.state.clone(), lost.get(), older.now);
+    let state = older.state.clone();
+    let revision = lost.get();
+    let now = older.now;
     let mut before = World { state, revision, now, ..World::default() };
     older.revision = lost.get();
     older.ok(begin(8));

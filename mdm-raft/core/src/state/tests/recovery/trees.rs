@@ -227,7 +227,8 @@ fn comes_back(world: &mut World, n: u8, groups: &State, trees: &State) {
     let Body::ReportGroups(pg_report) = report(world, groups, n, 100 + n, 2) else { unreachable!() };
     world.ok(Body::ReportGroups(proto::ReportGroups { trees, sorted_pool_id, ..pg_report }));
     let Body::RegisterComponent(mut start) = register_sds(n, 100 + n, 2) else { unreachable!() };
-    (start.devices[0].device_id, start.devices[0].sorted_pool_id) = (n.into(), sorted_pool_id);
+    start.devices[0].device_id = n.into();
+    start.devices[0].sorted_pool_id = sorted_pool_id;
     world.ok(Body::RegisterComponent(start));
     assert!(world.reloaded() == world.state);
 }
@@ -273,7 +274,8 @@ fn a_report_never_replaces_a_tree_that_is_in_use_and_says_what_is_missing() {
         emptied.devices[0].empty = true;
         world.activate_all();
         world.ok(Body::RegisterComponent(emptied));
-        let (written, since) = (head(&world, "v"), world.state.revision().get());
+        let written = head(&world, "v");
+        let since = world.state.revision().get();
         comes_back(&mut world, 2, &before.state, &before.state);
         assert_eq!(head(&world, "v"), written);
         let mut events = (since + 1..=world.state.revision().get()).filter_map(|at| world.state.event(at.into()));

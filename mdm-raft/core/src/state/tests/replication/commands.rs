@@ -109,7 +109,8 @@ fn a_peer_never_overwrites_a_volume_of_the_other_cluster() {
 
     primary.take_point(&standby, 3);
     primary.send(&mut standby, 3, Some(2), 0);
-    let (offer, commit) = (primary.offer(&standby, 3, Some(2)), standby.commit_command(3));
+    let offer = primary.offer(&standby, 3, Some(2));
+    let commit = standby.commit_command(3);
     standby.world.ok(command(Action::Failover("app".into())));
     refused(&mut standby.world, commit, Precondition, "cancelled by a failover");
     refused(&mut standby.world, offer, Precondition, "primary too");

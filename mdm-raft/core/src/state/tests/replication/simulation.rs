@@ -40,7 +40,8 @@ fn a_worker_that_commits_too_early_is_caught() {
 }
 
 fn run(seed: u64, loses_a_block: bool) -> Result<(), String> {
-    let (mut rng, [mut primary, mut standby]) = (ChaCha8Rng::seed_from_u64(seed), pair());
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let [mut primary, mut standby] = pair();
     primary.replicate(&mut standby, u64::MAX);
     let mut sim = Simulation { committed: primary.content(), primary, standby, pinned: None, loses_a_block };
     for step in 1..=STEPS {
@@ -124,7 +125,8 @@ impl Simulation {
     }
 
     fn check(&mut self) -> Result<(), String> {
-        let (shown, expected) = (self.standby.content(), self.pinned.as_ref().unwrap_or(&self.committed));
+        let shown = self.standby.content();
+        let expected = self.pinned.as_ref().unwrap_or(&self.committed);
         if shown != *expected {
             return Err(format!("the standby shows {shown:?} in place of {expected:?}"));
         }

@@ -125,7 +125,8 @@ impl Site {
     }
 
     fn snapshots(&self, point: u64) -> Option<Vec<Volume>> {
-        let (row, state) = (self.row(), &self.world.state);
+        let row = self.row();
+        let state = &self.world.state;
         state
             .replications()
             .members_of(&row)
@@ -158,7 +159,8 @@ impl Site {
     /// Writes the first `limit` differences between `base` and `point` to the peer's staging volumes.
     pub(super) fn send(&self, peer: &mut Self, point: u64, base: Option<u64>, limit: usize) {
         peer.world.ok(self.offer(peer, point, base));
-        let (staging, bases) = (peer.row().incoming.unwrap().volumes, base.and_then(|base| self.snapshots(base)));
+        let staging = peer.row().incoming.unwrap().volumes;
+        let bases = base.and_then(|base| self.snapshots(base));
         let mut changes = Vec::new();
         for (at, snapshot) in self.snapshots(point).unwrap().iter().enumerate() {
             let old = bases.as_ref().map(|bases| self.read(&bases[at])).unwrap_or_default();

@@ -156,7 +156,8 @@ fn a_primary_restart_a_pg_split_and_a_primary_transfer_void_the_attempt() {
             let pg = world.state.all_pgs().next().unwrap().clone();
             let to = pg.config.in_sync.iter().find(|member| Some(member.device) != pg.config.primary).unwrap();
             let index = pg.id.index.get();
-            let (expected_epoch, to_device_id) = (pg.config.epoch.get(), to.device.get());
+            let expected_epoch = pg.config.epoch.get();
+            let to_device_id = to.device.get();
             world.ok(crate::state::tests::pg::primary_transfer::transfer_primaries(vec![proto::LeadMove {
                 index,
                 expected_epoch,

@@ -42,7 +42,8 @@ pub(crate) fn volume<'a>(world: &'a World, name: &str) -> &'a Volume {
 
 /// Returns whether volume `name` sees the head layer of volume `of`.
 pub(crate) fn sees(world: &World, name: &str, of: &str) -> bool {
-    let (volume, of) = (volume(world, name), volume(world, of));
+    let of = volume(world, of);
+    let volume = volume(world, name);
     let tree = &world.state.snapshots().tree(volume.vtree).unwrap().layers;
     tree.view(volume.head).sees(of.head, ByteOffset(0))
 }
@@ -63,7 +64,8 @@ fn a_snapshot_is_a_read_only_volume() {
     let mut world = World::with_sds(2);
     world.ok(create_volume("v", GIB));
     take_snapshots(&mut world, &[("v", "monday")]);
-    let (v, monday) = (volume(&world, "v").clone(), volume(&world, "v@monday").clone());
+    let v = volume(&world, "v").clone();
+    let monday = volume(&world, "v@monday").clone();
     assert!(monday.frozen && !v.frozen && monday.snapshot_of == Some(v.id) && monday.size == v.size);
     assert_eq!((monday.head, monday.layer, v.head, v.layer), (LayerId(0), LayerId(0), LayerId(1), LayerId(0)));
     assert!(sees(&world, "v", "v@monday") && !sees(&world, "v@monday", "v"));
@@ -266,7 +268,8 @@ fn a_committed_barrier_names_the_volumes_it_created() {
                 && copied.created_by_barrier.is_some_and(|taken| taken.0 == barrier.id)
         );
         assert!(!sees(&world, of, copy) && !sees(&world, copy, of), "the volumes are independent");
-        let (tree, layers) = (copied.vtree, copied.head);
+        let tree = copied.vtree;
+        let layers = copied.head;
         assert!(
             world.state.snapshots().tree(tree).unwrap().layers.view(layers).sees(LayerId(0), ByteOffset(0)),
             "with what was there"

@@ -94,7 +94,8 @@ fn a_retry_gets_the_barriers_result_even_after_the_snapshot_is_deleted() {
         panic!("no session")
     };
     let ask = |world: &mut World, sequence| {
-        let (client, sequence) = (ClientId(session.client_id), ClientSequence(sequence));
+        let client = ClientId(session.client_id);
+        let sequence = ClientSequence(sequence);
         let body = request(CutPurpose::Snapshots, "v", "c", CutOptions::default());
         world.apply_once(Request { client, sequence, low_water: ClientSequence(1) }, body).result.unwrap()
     };

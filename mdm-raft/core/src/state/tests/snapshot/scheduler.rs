@@ -65,7 +65,8 @@ impl Cluster {
     /// Runs the leader's snapshot scheduler and barrier driver until neither has work left.
     fn settle(&mut self) {
         for _ in 0..20 {
-            let (state, clocks) = (&self.world.state, self.clocks());
+            let state = &self.world.state;
+            let clocks = self.clocks();
             let step = self.scheduler.step(state, state.snapshots().all_policies().next().unwrap(), clocks);
             let finish = |barrier| {
                 if retention::barrier_deletes_too_much(state, barrier) {
@@ -135,7 +136,8 @@ impl Cluster {
 
     /// The numbers of the schedule's snapshots, oldest first, with a `*` for each retention level above the first.
     fn kept(&self, name: &str) -> String {
-        let (state, policy) = (&self.world.state, self.policy());
+        let state = &self.world.state;
+        let policy = self.policy();
         let kept = retention::retained(state, policy, &RunHistory::load(state, policy), volume(&self.world, name));
         kept.iter().rev().map(|one| format!("{}{}", one.number, "*".repeat(one.level))).collect::<Vec<_>>().join(" ")
     }

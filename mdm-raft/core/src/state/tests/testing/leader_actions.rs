@@ -81,7 +81,8 @@ pub(crate) fn run_planner(world: &mut World, planner_state: &mut BalancerState) 
 
 /// Runs the leader once a second and completes resyncs until nothing moves. Returns the number of replica moves.
 pub(crate) fn settle(world: &mut World, planner_state: &mut BalancerState) -> usize {
-    let (mut moves, mut quiet) = (0, 0);
+    let mut moves = 0;
+    let mut quiet = 0;
     for _ in 0..3_000 {
         world.now += 1_000;
         let began = run_planner(world, planner_state);

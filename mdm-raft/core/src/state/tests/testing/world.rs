@@ -52,7 +52,8 @@ impl World {
 
     /// Returns what `pflex why` would, given a healthy quorum.
     pub(crate) fn why(&self, words: &str) -> Vec<Explanation> {
-        let (findings, mut found) = (self.assess(&Default::default()), self.state.causes().why(words));
+        let findings = self.assess(&Default::default());
+        let mut found = self.state.causes().why(words);
         for explanation in &mut found {
             let own = health::judge(explanation, &findings, &self.state);
             let causes: Vec<_> = own.iter().map(|finding| finding.as_cause_of(&explanation.object)).collect();
@@ -299,7 +300,8 @@ pub(crate) fn create_volume(name: &str, size: u64) -> Body {
 
 /// Returns the commands that create the project `shop` with these volumes.
 pub(crate) fn create_project(limits: pflex_proto::pb::ProjectChange, volumes: &[&str]) -> Vec<Body> {
-    let (project, kind) = ("shop".to_owned(), pflex_proto::pb::EntityKind::Volume.into());
+    let project = "shop".to_owned();
+    let kind = pflex_proto::pb::EntityKind::Volume.into();
     let create = Body::SetProject(proto::SetProject { name: project.clone(), is_new: true, change: Some(limits) });
     let assign = |name: &&str| proto::AssignProject { project: project.clone(), kind, name: (*name).into() };
     [create].into_iter().chain(volumes.iter().map(assign).map(Body::AssignProject)).collect()

@@ -25,7 +25,8 @@ const MOVED: DeviceId = DeviceId(1);
 
 /// Server 2, as `process`, asks for device 1 of server 1.
 fn request(process: u8, incarnation: u64) -> proto::AdoptDevice {
-    let (process_id, uuid) = (vec![process; 16], vec![1; 16]);
+    let process_id = vec![process; 16];
+    let uuid = vec![1; 16];
     proto::AdoptDevice { sds_id: 2, process_id, uuid, incarnation, path: "/dev/moved".into(), from_sds_id: 1 }
 }
 
@@ -69,7 +70,8 @@ fn a_moved_disk_keeps_its_replicas_and_those_on_one_server_are_separated() {
     let shared = world.state.rebuild().colocated_in(POOL).count();
     assert!(shared > 0 && colocation(&world).is_some_and(|it| it.contains(&format!("{shared} of 8"))));
 
-    let (mut planner, mut moves) = (BalancerState::default(), 0);
+    let mut planner = BalancerState::default();
+    let mut moves = 0;
     for _ in 0..20 {
         world.now += 1_000;
         moves += run_planner(&mut world, &mut planner);
@@ -157,12 +159,14 @@ fn clones_stale_copies_and_unknown_disks_stay_where_they_are() {
 #[test]
 fn a_restore_from_before_the_move_takes_it_from_the_catalogs() {
     let mut before = with_volume(3);
-    let (backup, stale) = (before.state.dump(), before.state.clone());
+    let backup = before.state.dump();
+    let stale = before.state.clone();
     move_disk(&mut before);
     // Some colocated replicas are moving, and others are not yet.
     before.ok(set(Setting::MovesPerDevice, 1));
     assert!(run_planner(&mut before, &mut BalancerState::default()) > 0);
-    let (known, mut world) = (&before.state, restored(&backup));
+    let known = &before.state;
+    let mut world = restored(&backup);
 
     // The former server comes first, with a stale copy.
     world.ok(report(&world, &stale, 1, 101, 2));
@@ -185,7 +189,8 @@ fn a_restore_from_before_the_move_takes_it_from_the_catalogs() {
 fn the_invariant_check_finds_a_replica_that_is_placed_beside_another() {
     let mut world = with_volume(3);
     world.ok(register(2, 2, &[(2, 1), (50, 1)]));
-    let (id, mut state) = (world.pg(world.pg_between(2, 3)).id, world.state);
+    let id = world.pg(world.pg_between(2, 3)).id;
+    let mut state = world.state;
     state.pgs.update(id, |pg| pg.replicas[1] = DeviceId(4));
     assert!(state.invariants().check_step().is_err_and(|why| why.contains("two replicas in one fault domain")));
 }

@@ -144,7 +144,9 @@ fn an_unreadable_device_is_named_and_cannot_be_reset() {
     let mut world = used(2);
     world.ok(start_without(1, 11));
     let Body::RefuseDevice(mut garbage) = refuse(1, 11) else { unreachable!() };
-    (garbage.uuid, garbage.asks, garbage.incomplete) = (Vec::new(), false, false);
+    garbage.uuid = Vec::new();
+    garbage.asks = false;
+    garbage.incomplete = false;
     world.ok(Body::RefuseDevice(garbage.clone()));
     assert_eq!(world.state.devices_of(SdsId(1)).next().unwrap().refused.as_ref().unwrap().why, garbage.why);
     assert_eq!(world.refused(reset(1)), ErrorCode::Precondition);

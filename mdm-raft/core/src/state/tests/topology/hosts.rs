@@ -79,7 +79,8 @@ fn daemons_form_hosts_by_address_and_those_on_the_loopback_by_host_name() {
             ..Default::default()
         }));
     }
-    let (hosts, quorum) = (world.state.hosts(), quorum(&world, 3));
+    let hosts = world.state.hosts();
+    let quorum = quorum(&world, 3);
     let describe = |host: &Host| {
         let daemons: Vec<_> = host.daemons.iter().map(|daemon| daemon.name.as_str()).collect();
         format!("{}@{}: {}", host.name, host.address, daemons.join(" "))
@@ -158,7 +159,8 @@ fn health_names_the_fault_set_with_most_votes_and_the_hosts_without_one() {
         reported: Vec::new(),
     });
     let of = |code| found.iter().find(|it| it.code == code).map(|it| (it.severity, it.text())).unwrap();
-    let (needed, missing) = (of(Code::FaultSetNeeded), of(Code::FaultSetMissing));
+    let needed = of(Code::FaultSetNeeded);
+    let missing = of(Code::FaultSetMissing);
     assert!(needed.0 == Severity::Warning && needed.1.contains("2 of the 3 voting MDMs"), "{needed:?}");
     assert!(missing.0 == Severity::Info && missing.1.contains("server s3, mdm3"), "{missing:?}");
 }
@@ -193,11 +195,14 @@ fn a_fault_set_is_said_to_block_a_pool_exactly_if_its_loss_does() {
 /// Requests are judged on one state and applied to a later one, as under concurrent calls or a new leader.
 #[test]
 fn the_hosts_in_maintenance_can_all_stop_at_once() {
-    let (mut most, mut overtaken) = (0, 0);
+    let mut most = 0;
+    let mut overtaken = 0;
     for seed in Seeds::half_fixed(40) {
         let mut random = rng(seed);
-        let (servers, voters) = (random.random_range(2..=4), [3, 5, 7][random.random_range(0..3)]);
-        let (mut world, mut pending) = (with_volume(servers), Vec::new());
+        let servers = random.random_range(2..=4);
+        let voters = [3, 5, 7][random.random_range(0..3)];
+        let mut world = with_volume(servers);
+        let mut pending = Vec::new();
         for _ in 0..60 {
             let host = node(&world, voters, random.random_range(1..=servers.max(voters as u8)));
             match random.random_range(0..5) {
@@ -242,7 +247,8 @@ fn a_join_takes_over_the_name_of_a_server_only_while_that_is_down() {
 
 #[test]
 fn a_servers_networks_are_bounded_and_survive_a_restart() {
-    let (mut world, all) = (World::with_sds(1), Vec::from_iter((0..5).map(|network| format!("10.{network}.0.1"))));
+    let mut world = World::with_sds(1);
+    let all = Vec::from_iter((0..5).map(|network| format!("10.{network}.0.1")));
     let register = |networks: &[String]| {
         let Body::RegisterComponent(plain) = register_sds(1, 2, 2) else { unreachable!() };
         Body::RegisterComponent(proto::RegisterComponent { networks: networks.to_vec(), ..plain })

@@ -110,7 +110,8 @@ fn a_mappings_identity_changes_only_when_access_is_granted_anew() {
     world.ok(create_volume("v", GIB));
     world.ok(create_sdc("c"));
     world.ok(create_sdc("other"));
-    let (volume, sdc) = (String::from("v"), String::from("c"));
+    let volume = String::from("v");
+    let sdc = String::from("c");
     let recording = proto::MapVolume { volume, sdc, records_identity: true, ..Default::default() };
     let with = |access: proto::Access| Body::MapVolume(proto::MapVolume { access: access.into(), ..recording.clone() });
     let limited = Body::MapVolume(proto::MapVolume { iops_limit: 5, ..recording.clone() });
@@ -191,7 +192,8 @@ fn limits_change_alone_and_revoke_nothing() {
 }
 
 fn encrypted(name: &str, key: u8) -> Body {
-    let (name, wrapped_key) = (name.to_owned(), vec![key; 92]);
+    let name = name.to_owned();
+    let wrapped_key = vec![key; 92];
     Body::CreateVolume(proto::CreateVolume { name, size_bytes: GIB, wrapped_key, ..Default::default() })
 }
 

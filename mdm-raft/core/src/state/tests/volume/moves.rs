@@ -126,7 +126,8 @@ fn a_volume_with_all_its_snapshots_can_still_move_and_shrink() {
 
 #[test]
 fn the_leader_switches_only_after_every_pg_has_copied_the_last_round() {
-    let (mut world, mut rounds) = (world(), MoveRounds::default());
+    let mut world = world();
+    let mut rounds = MoveRounds::default();
     world.ok(begin_move("v", "q"));
     end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();
@@ -174,7 +175,9 @@ fn a_client_without_move_support_blocks_the_move() {
 
 #[test]
 fn an_unresponsive_server_pauses_io_at_the_last_barrier_briefly_and_once() {
-    let (mut world, mut rounds, mut barriers) = (world(), MoveRounds::default(), BarrierCoordinator::default());
+    let mut world = world();
+    let mut rounds = MoveRounds::default();
+    let mut barriers = BarrierCoordinator::default();
     world.ok(begin_move("v", "q"));
     end_barrier(&mut world);
     let to_tree_id = moving(&world).unwrap().to_tree.get();

@@ -31,7 +31,9 @@ fn unmapped(has_adopted: bool) -> World {
 }
 
 fn exclusive(client: &str) -> Body {
-    let (volume, sdc, access) = ("v".into(), client.into(), proto::Access::ReadWrite.into());
+    let volume = "v".into();
+    let sdc = client.into();
+    let access = proto::Access::ReadWrite.into();
     Body::MapVolumeIf(proto::MapVolumeIf { volume, sdc, access, exclusive: true, ..Default::default() })
 }
 

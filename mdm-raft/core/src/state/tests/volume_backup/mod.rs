@@ -35,7 +35,8 @@ fn cluster() -> World {
 }
 
 fn new_target(name: &str, workers: &[&str]) -> proto::SetBackupTarget {
-    let (url, endpoint) = (format!("s3://bucket/{name}"), "http://127.0.0.1:1".to_owned());
+    let url = format!("s3://bucket/{name}");
+    let endpoint = "http://127.0.0.1:1".to_owned();
     proto::SetBackupTarget {
         name: name.into(),
         must_be_new: true,
@@ -47,7 +48,8 @@ fn new_target(name: &str, workers: &[&str]) -> proto::SetBackupTarget {
 }
 
 fn secrets() -> proto::BackupSecrets {
-    let (access_key_id, secret_access_key) = ("id".to_owned(), SECRET.to_owned());
+    let access_key_id = "id".to_owned();
+    let secret_access_key = SECRET.to_owned();
     proto::BackupSecrets { access_key_id, secret_access_key, session_token: String::new(), encryption_key: vec![7; 32] }
 }
 

@@ -113,7 +113,8 @@ fn random_change(rng: &mut ChaCha8Rng, world: &World) -> Body {
 fn after_any_sequence_all_jobs_finish_and_no_internal_volume_leaks() {
     let mut kinds = Vec::new();
     for seed in Seeds::half_fixed(48) {
-        let (mut rng, mut world) = (rng(seed), cluster());
+        let mut rng = rng(seed);
+        let mut world = cluster();
         for _ in 0..400 {
             world.now += rng.random_range(0..10_000_u64);
             let body = if rng.random_bool(0.6) {

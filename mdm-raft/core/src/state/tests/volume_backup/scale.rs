@@ -105,7 +105,8 @@ fn finish(world: &mut World, id: super::JobId, deleted_backups: Vec<String>) -> 
 }
 
 fn plan(World { state, .. }: &World) {
-    let (now, policy) = (state.log_time(), state.snapshots().policy_by_name("s").unwrap());
+    let now = state.log_time();
+    let policy = state.snapshots().policy_by_name("s").unwrap();
     let schedule = state.backups().all_backup_schedules().next().unwrap();
     due::due_backups(state, Clocks { log: now, wall_ms: 0 });
     assert!(due::is_overdue(state, schedule, policy, u64::MAX / 2));
@@ -135,7 +136,8 @@ fn query(world: &World) {
 #[test]
 fn a_copy_of_the_state_does_not_see_later_commands() {
     let mut world = cluster();
-    let (copy, reloaded) = (world.state.clone(), world.reloaded());
+    let copy = world.state.clone();
+    let reloaded = world.reloaded();
     world.ok(map("v", "c1"));
     world.ok(delete_volume("w"));
     back_up(&mut world, &["v"]);

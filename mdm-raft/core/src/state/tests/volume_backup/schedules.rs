@@ -80,7 +80,8 @@ fn succeed_and_prune(world: &mut World, backup: &BackupJob) -> BackupJob {
 
 #[test]
 fn a_schedule_backs_up_at_its_own_interval_and_then_prunes() {
-    let (mut world, mut runs) = (scheduled(3), Vec::new());
+    let mut world = scheduled(3);
+    let mut runs = Vec::new();
     for minute in 1..=8 {
         take_scheduled_snapshots(&mut world, minute);
         let Some(backup) = start_due(&mut world, WALL_MS) else { continue };

@@ -25,7 +25,8 @@ fn target(state: &State) -> &BackupTarget {
 #[test]
 fn invalid_targets_and_changes_are_refused() {
     let mut world = cluster();
-    let (other, same_place) = (new_target("u", &["c1"]), new_target("t", &["c1"]).location);
+    let other = new_target("u", &["c1"]);
+    let same_place = new_target("t", &["c1"]).location;
     let half = proto::BackupSecrets { access_key_id: String::new(), ..secrets() };
     for (set, code) in [
         (new_target("t", &["c1"]), ErrorCode::AlreadyExists),

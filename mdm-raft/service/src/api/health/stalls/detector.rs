@@ -171,7 +171,8 @@ fn waiting_io(state: &State, client: Component, waiting: &[pb::WaitingIo], timeo
     let label = |io: &pb::WaitingIo| Some(Noun::Volume.named(&state.volume(VolumeId(io.volume_id))?.name));
     let related: Vec<Object> = overdue.iter().filter_map(|io| label(io)).collect();
     let oldest = overdue.into_iter().max_by_key(|io| io.for_ms)?;
-    let (volume, waited) = (label(oldest)?, whole_seconds(Duration::from_millis(oldest.for_ms)));
+    let volume = label(oldest)?;
+    let waited = whole_seconds(Duration::from_millis(oldest.for_ms));
     let others = if related.len() > 1 { format!(" ({} volumes are affected)", related.len()) } else { String::new() };
     let why =
         format!("a request to {volume} has waited for {waited}{others}: {}; see `pflex why {volume}`", oldest.why);
@@ -215,7 +216,9 @@ mod tests {
     #[test]
     fn a_job_is_named_after_ten_timeouts_without_progress_and_until_it_advances() {
         let at = |chunks| {
-            let (object, name, hint) = (Noun::Pool.named("p"), "scrub".to_owned(), "a hint".to_owned());
+            let object = Noun::Pool.named("p");
+            let name = "scrub".to_owned();
+            let hint = "a hint".to_owned();
             let job = JobSample { counters: [1, chunks, 2], left_bytes: Vec::new(), object, name, hint };
             Sample { timeout: TIMEOUT, jobs: [(JobKey::Scrub(PoolId(1)), job)].into(), ..Sample::default() }
         };

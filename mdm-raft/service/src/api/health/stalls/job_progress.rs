@@ -87,7 +87,8 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
         if devices.peek().is_none() {
             continue;
         }
-        let (mut chunks, mut unfinished) = (0_u64, Vec::new());
+        let mut chunks = 0_u64;
+        let mut unfinished = Vec::new();
         for device in devices {
             let progress =
                 reported.get(&device.id).map(|(_, progress)| progress).filter(|progress| progress.pass == scrub.pass);
@@ -100,7 +101,8 @@ fn scrubs(api: &Api, state: &State, jobs: &mut BTreeMap<JobKey, JobSample>) {
             Some(first) => format!("{} devices have not finished; see `pflex why device {first}`", unfinished.len()),
             None => "it waits for every server to confirm the cluster map".to_owned(),
         };
-        let (counters, object) = ([scrub.pass, chunks, unfinished.len() as u64], Noun::Pool.named(&pool.name));
+        let counters = [scrub.pass, chunks, unfinished.len() as u64];
+        let object = Noun::Pool.named(&pool.name);
         jobs.insert(
             JobKey::Scrub(pool.id),
             JobSample { counters, left_bytes: Vec::new(), object, name: "scrub".to_owned(), hint },

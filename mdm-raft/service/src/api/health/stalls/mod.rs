@@ -37,7 +37,9 @@ pub(crate) async fn run(api: Api) {
     let mut ticks = tokio::time::interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Time is counted in ticks, so that a pause of this process does not count as another component's stall.
-    let (mut now, mut term, mut detector) = (Duration::ZERO, None, Detector::default());
+    let mut now = Duration::ZERO;
+    let mut term = None;
+    let mut detector = Detector::default();
     let mut events = IoEvents::default();
     while api.shutdown().run_until_cancelled(ticks.tick()).await.is_some() {
         now += INTERVAL;

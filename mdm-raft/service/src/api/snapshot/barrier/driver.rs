@@ -56,8 +56,11 @@ async fn run_as_leader(api: &Api) {
         tokio::time::sleep(TICK).await;
     }
     let leader_since = Revision(api.read_local(State::revision).get() + 1);
-    let (mut rounds, mut proposals, mut busy) = (MoveRounds::default(), JoinSet::new(), BTreeSet::new());
-    let (mut changes, mut tick) = (api.feed().subscribe(), tokio::time::interval(TICK));
+    let mut rounds = MoveRounds::default();
+    let mut proposals = JoinSet::new();
+    let mut busy = BTreeSet::new();
+    let mut changes = api.feed().subscribe();
+    let mut tick = tokio::time::interval(TICK);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let mut has_ticked = false;
@@ -127,7 +130,8 @@ async fn execute(api: &Api, body: Body) {
     tracing::debug!(?body, %refusal, "a step of a volume snapshot or volume move was rejected");
     match body {
         Body::EndCut(proto::EndCut { cut_id, attempt, .. }) | Body::RetryCut(proto::RetryCut { cut_id, attempt }) => {
-            let (id, now) = (AttemptId { barrier: BarrierId(cut_id), attempt }, api.log_time());
+            let id = AttemptId { barrier: BarrierId(cut_id), attempt };
+            let now = api.log_time();
             match refusal.code() {
                 // The snapshot tree is at its layer limit. Give up, because IO may be blocked on this snapshot barrier.
                 ErrorCode::Limit => {

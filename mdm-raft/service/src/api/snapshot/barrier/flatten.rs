@@ -14,7 +14,8 @@ pub(super) async fn run(api: &Api) {
     let mut planner = FlattenPlanner::default();
     loop {
         if api.read_local(|state| planner.has_candidates(state)) {
-            let (reports, now) = (api.device_reports(), api.log_time());
+            let reports = api.device_reports();
+            let now = api.log_time();
             if let Some(begin) = api.read_local(|state| planner.poll(state, &reports, now)) {
                 match api.propose(None, begin).await {
                     Ok((_, answer)) => planner.started(&answer, now),

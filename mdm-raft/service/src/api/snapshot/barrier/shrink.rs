@@ -43,7 +43,8 @@ impl Api {
     /// Fails if shrinking the volume to `from_byte` would discard data. Returns UNIMPLEMENTED if a server does not
     /// answer.
     pub(in crate::api) async fn refuse_data_beyond(&self, name: &str, from_byte: u64) -> Result<(), Status> {
-        let (id, deadline) = (rand::random(), Instant::now() + TIMEOUT);
+        let id = rand::random();
+        let deadline = Instant::now() + TIMEOUT;
         let sent = self.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, name))?;
             let primaries: BTreeSet<_> = state.pgs_of(volume.pool).filter_map(|pg| pg.config.primary).collect();

@@ -63,7 +63,8 @@ impl Api {
         &self,
         request: pb::SetScheduleRequest,
     ) -> Result<pb::Schedule, Status> {
-        let (set, clocks) = (set_policy(&request)?, self.clocks());
+        let set = set_policy(&request)?;
+        let clocks = self.clocks();
         sight::refuse_foreign(self, EntityKind::Schedule, &set.name).or_else(|refusal| {
             // The state machine says that the name is in use.
             if set.must_be_new { Ok(()) } else { Err(refusal) }

@@ -85,7 +85,8 @@ mod tests {
 
     #[test]
     fn a_mapping_lasts_until_its_last_holder_releases_it_or_expires() {
-        let (mut holders, now) = (Holders::default(), Instant::now());
+        let mut holders = Holders::default();
+        let now = Instant::now();
         holders.create(KEY, 7, now);
         holders.renew(KEY, 8, now);
         holders.release(KEY, 7);
@@ -101,7 +102,8 @@ mod tests {
 
     #[test]
     fn a_new_leader_waits_one_timeout_for_holders_that_it_does_not_know() {
-        let (mut holders, now) = (Holders::default(), Instant::now());
+        let mut holders = Holders::default();
+        let now = Instant::now();
         holders.renew(KEY, 7, now);
         holders.adopt(KEY, now);
         holders.release(KEY, 7);

@@ -157,7 +157,8 @@ impl Api {
         else {
             return self.propose_once(request, body).await;
         };
-        let (volume, sdc) = (volume.clone(), sdc.clone());
+        let volume = volume.clone();
+        let sdc = sdc.clone();
         let marked = |state: &State| {
             let sdc = u32::try_from(state.entity(EntityKind::Sdc, &sdc)?.id).ok()?;
             let key = (VolumeId(state.entity(EntityKind::Volume, &volume)?.id), SdcId(sdc));

@@ -134,20 +134,23 @@ impl World {
     }
 
     fn row(&self, device: DeviceId, pg: PgId, chunk: ChunkId) -> StripeRow {
-        let (node, shard_stack) = (&self.nodes[&device], shard_stack_of(chunk));
+        let node = &self.nodes[&device];
+        let shard_stack = shard_stack_of(chunk);
         if self.pool().damaged_row == Some(chunk) {
             return StripeRow { chunk, shard_stack, is_damaged: true, in_use: Vec::new(), unused: Vec::new() };
         }
         let tree = self.volumes.as_ref().expect("a coded volume has a tree").tree_at(node.trees);
         let image = &node.stores[&pg].applied;
-        let (in_use, mut unused) = (image.stripes_in_use(chunk, tree), image.stripes(chunk));
+        let in_use = image.stripes_in_use(chunk, tree);
+        let mut unused = image.stripes(chunk);
         unused.retain(|header| !in_use.contains(header));
         StripeRow { chunk, shard_stack, is_damaged: false, in_use, unused }
     }
 
     fn serve_as_holder(&mut self, device: DeviceId, pg: PgId, call: (Caller, ShardRequest<Data>), mut delay: u64) {
         let (caller, request) = call;
-        let (now, layout) = (self.now, PgLayout { is_split: self.nodes[&device].is_split, ..self.layout });
+        let now = self.now;
+        let layout = PgLayout { is_split: self.nodes[&device].is_split, ..self.layout };
         let CodedPool { holders, changed, page_stacks, .. } = self.pool_mut();
         let holder = holders.get_mut(&device).expect("known node");
         if let ShardRequest::Delete(keys) = &request {
@@ -208,7 +211,8 @@ impl World {
         if layers.is_empty() {
             return Ok(());
         }
-        let (chunk, layer) = (*chunk, *pool.rng.pick(&layers));
+        let chunk = *chunk;
+        let layer = *pool.rng.pick(&layers);
         let reason = if pool.rng.percent(50) { SealReason::Age } else { SealReason::Space };
         self.start_seal(device, pg, (chunk, layer), reason).map(drop)
     }

@@ -20,14 +20,18 @@ impl World {
         if !self.faulty {
             return;
         }
-        let (devices, pgs): (Vec<DeviceId>, _) = (self.nodes.keys().copied().collect(), self.mdm.pgs());
-        let (device, pg) = (*pool.rng.pick(&devices), *pool.rng.pick(&pgs));
+        let devices: Vec<DeviceId> = self.nodes.keys().copied().collect();
+        let pgs = self.mdm.pgs();
+        let device = *pool.rng.pick(&devices);
+        let pg = *pool.rng.pick(&pgs);
         self.mdm.cancel_shard_move_to_down(pg);
         let holder = *pool.rng.pick(self.mdm.holders(pg));
         let spare = devices.iter().copied().find(|device| self.mdm.holders(pg).iter().all(|it| it.device != *device));
         let keys: Vec<StripeKey> = pool.holders[&device].shards.keys().copied().collect();
         let key = (!keys.is_empty()).then(|| *pool.rng.pick(&keys));
-        let (kind, choice, down) = (pool.rng.below(200), pool.rng.below(4), pool.rng.between(20, 2000) * MS);
+        let kind = pool.rng.below(200);
+        let choice = pool.rng.below(4);
+        let down = pool.rng.between(20, 2000) * MS;
         match (kind, key, spare) {
             (0..3, _, Some(spare)) => self.mdm.move_holder(pg, holder, spare),
             (3..60, _, Some(spare)) if self.may_destroy(holder.device, |key| self.layout.pg_of(key.chunk) == pg) => {

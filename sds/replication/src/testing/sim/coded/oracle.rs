@@ -33,7 +33,8 @@ impl World {
     /// Checks that every complete holder durably has its shard of each stripe that a possible primary has in use, now
     /// or after a crash (E1, E2, E6 to E9). Such a replica serves only by a map that is at least as new as the present.
     fn check_shards(&self, chunk: ChunkId) -> Result<(), String> {
-        let (pool, pg) = (self.pool(), self.layout.pg_of(chunk));
+        let pool = self.pool();
+        let pg = self.layout.pg_of(chunk);
         let volumes = self.volumes.as_ref().expect("a coded volume has a tree");
         let lacking = |key: StripeKey| {
             self.mdm.holders(pg).iter().find(|holder| {
@@ -48,7 +49,8 @@ impl World {
                 for header in image.stripes(chunk) {
                     let Some(holder) = lacking(StripeKey { chunk, id: header.id() }) else { continue };
                     if image.stripes_in_use(chunk, volumes.tree_at(volumes.newest())).contains(&header) {
-                        let (id, holder) = (header.id(), holder.device);
+                        let id = header.id();
+                        let holder = holder.device;
                         return Err(format!(
                             "E1, E2, E6 to E9: pg {pg}: the {state} row of {chunk} on {replica} uses stripe {id}, \
                              which the complete holder {holder} lacks"
@@ -113,9 +115,10 @@ impl World {
 
     fn check_exact(&self, pg: PgId) -> Result<(), String> {
         let primary = self.mdm.config(pg).primary.expect("the PG is idle");
-        let (image, tree) =
-            (&self.nodes[&primary].stores[&pg].applied, self.tree().expect("a coded volume has a tree"));
-        let (mut named, mut in_use) = (BTreeSet::new(), BTreeSet::new());
+        let image = &self.nodes[&primary].stores[&pg].applied;
+        let tree = self.tree().expect("a coded volume has a tree");
+        let mut named = BTreeSet::new();
+        let mut in_use = BTreeSet::new();
         for &chunk in image.chunks.keys() {
             named.extend(image.stripes(chunk).iter().map(|header| StripeKey { chunk, id: header.id() }));
             in_use.extend(image.stripes_in_use(chunk, &tree).iter().map(|header| StripeKey { chunk, id: header.id() }));

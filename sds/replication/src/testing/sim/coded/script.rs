@@ -25,7 +25,8 @@ pub(super) fn chunk(index: u64) -> ChunkId {
 impl World {
     pub(super) fn scripted(seed: u64, scheme: Scheme, writeback: bool) -> Result<Self, String> {
         let mut world = Self::coded(seed, writeback, scheme, 1);
-        (world.faulty, world.decays) = (false, false);
+        world.faulty = false;
+        world.decays = false;
         world.pool_mut().page_stacks = 1;
         world.settle_shards()?;
         Ok(world)
@@ -118,9 +119,10 @@ impl World {
             let is_told = world.nodes.values().all(|node| !node.up || node.pgs[&PG].epoch() == epoch);
             is_told && world.nodes[&primary].may_read(world.now + 500 * MS, PG)
         })?;
-        let (request, epoch) = (self.own_request(), self.mdm.config(PG).epoch);
-        let (head, extent) =
-            (self.head_of(0).expect("it is never deleted"), Extent { offset: 0, length: BLOCKS as u32 * BLOCK });
+        let request = self.own_request();
+        let epoch = self.mdm.config(PG).epoch;
+        let head = self.head_of(0).expect("it is never deleted");
+        let extent = Extent { offset: 0, length: BLOCKS as u32 * BLOCK };
         self.step(primary, PG, Event::Read(ClientRead { request, epoch, chunk, head, extent }))?;
         self.outcome(primary, request)
     }

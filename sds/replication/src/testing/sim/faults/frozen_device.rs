@@ -17,7 +17,8 @@ const MAX_LATENCY: u64 = 3_000 * MS;
 /// Returns the operations completed during the freeze, and the device's resyncs in progress when it froze.
 pub(crate) fn run_with_a_frozen_device(seed: u64) -> Result<(u64, u64), String> {
     let mut world = World::new(seed, seed.is_multiple_of(4));
-    (world.no_faults, world.decays) = (true, false);
+    world.no_faults = true;
+    world.decays = false;
     // A separate random generator, so that these draws do not change the rest of the seed's run.
     let mut moments = Rng::new(seed ^ 0xf0_5e11);
     run_without_faults(&mut world, 3_000)?;
@@ -31,7 +32,8 @@ pub(crate) fn run_with_a_frozen_device(seed: u64) -> Result<(u64, u64), String> 
         run_without_faults(&mut world, moments.between(1, 2_500))?;
     }
     let joins = world.mdm.pgs().into_iter().filter(|pg| world.mdm.joiners(*pg).iter().any(|one| one.device == device));
-    let (joins, before) = (joins.count() as u64, world.finished_operations);
+    let joins = joins.count() as u64;
+    let before = world.finished_operations;
     world.pause(device, TAKEN_OVER + WATCHED);
     let end = world.now + TAKEN_OVER + WATCHED;
     run_without_faults(&mut world, TAKEN_OVER / MS)?;

@@ -26,7 +26,8 @@ pub(super) fn inject(world: &mut World) {
     if world.mdm.writeback && world.rng.percent(12) {
         // Power fails on all nodes, at slightly different times (safety rule S14).
         for device in devices {
-            let (delay, down) = (world.rng.below(30 * MS), random_duration(&mut world.rng, 20, 4500));
+            let delay = world.rng.below(30 * MS);
+            let down = random_duration(&mut world.rng, 20, 4500);
             world.crash_after(delay, device, down);
         }
         let calm = random_duration(&mut world.rng, 5, 4500);
@@ -86,7 +87,8 @@ pub(super) fn crash_on_message(world: &mut World, sender: DeviceId, body: &Body<
         _ => 0,
     };
     if world.injects_faults() && world.rng.percent(chance) {
-        let (delay, down) = (world.rng.below(8 * MS), random_duration(&mut world.rng, 20, 4000));
+        let delay = world.rng.below(8 * MS);
+        let down = random_duration(&mut world.rng, 20, 4000);
         world.crash_after(delay, sender, down);
     }
 }
@@ -110,7 +112,8 @@ pub(super) fn crash_new_primary(world: &mut World, device: DeviceId, pg: PgId) {
     let config = world.mdm.config(pg);
     let alone = config.needs_activation && config.primary == Some(device);
     if world.injects_faults() && alone && world.rng.percent(15) {
-        let (delay, down) = (random_duration(&mut world.rng, 1, 5000), world.rng.between(3500, 8000) * MS);
+        let delay = random_duration(&mut world.rng, 1, 5000);
+        let down = world.rng.between(3500, 8000) * MS;
         world.crash_after(delay, device, down);
     }
 }
@@ -128,7 +131,9 @@ pub(super) fn heal(world: &mut World) {
     media_errors::heal(world);
     let now = world.now;
     for node in world.nodes.values_mut() {
-        (node.slow_until, node.mdm_blocked_until, node.full) = (0, 0, false);
+        node.slow_until = 0;
+        node.mdm_blocked_until = 0;
+        node.full = false;
         // A node that is paused resumes by itself, so there is nothing to heal.
         debug_assert!(node.paused_until < now + 10_000 * MS);
     }

@@ -58,8 +58,10 @@ impl Links {
             let reported = (host as u64 * 2 * TICK, Vec::new());
             (node, Process { host, schedule, lost: Vec::new(), reported, cut_from_leader_until: 0 })
         };
-        let (processes, arbiter) = (servers().chain(clients).map(process).collect(), Arbiter::default());
-        let (faults, leader) = (Vec::new(), Some(leader));
+        let processes = servers().chain(clients).map(process).collect();
+        let arbiter = Arbiter::default();
+        let faults = Vec::new();
+        let leader = Some(leader);
         Self { site, min_in_sync, faults, period: (0, 0), leader, arbiter, processes, is_planning: true }
     }
 
@@ -79,12 +81,14 @@ impl Links {
 
     /// Returns how long a process on this host takes to reach the leader; `None` if it cannot.
     fn time_to_leader(&self, host: usize) -> Option<u64> {
-        let (leader, reaches) = (self.leader?, |mdm| self.connects(host, mdm, Port::Api));
+        let leader = self.leader?;
+        let reaches = |mdm| self.connects(host, mdm, Port::Api);
         if reaches(leader) { Some(0) } else { self.followers(leader).any(reaches).then_some(DETOUR) }
     }
 
     fn report(&mut self, now: u64, node: Node) {
-        let (process, time) = (self.processes.get_mut(&node).expect("a process"), Duration::from_nanos(now));
+        let process = self.processes.get_mut(&node).expect("a process");
+        let time = Duration::from_nanos(now);
         process.reported = (now, process.schedule.trouble(time));
         self.arbiter.table.record(time, node, 1, process.schedule.reports(time));
     }
@@ -110,8 +114,10 @@ impl World {
     }
 
     pub(super) fn set_faults(&mut self, faults: Vec<Fault>, until: u64) {
-        let (now, mut links) = (self.now, self.links.take().expect("a simulation of links"));
-        (links.faults, links.period) = (faults, (now, until));
+        let now = self.now;
+        let mut links = self.links.take().expect("a simulation of links");
+        links.faults = faults;
+        links.period = (now, until);
         let has_majority = |mdm: &usize| links.followers(*mdm).count() > links.site.mdms.len() / 2;
         let leader = links.leader.iter().chain(&links.site.mdms).copied().find(has_majority);
         let election = if std::mem::replace(&mut links.leader, leader) == leader { 0 } else { ELECTION };
@@ -176,7 +182,8 @@ impl World {
     }
 
     fn probe(&mut self, links: &mut Links, node: Node) {
-        let (now, mut process) = (Duration::from_nanos(self.now), links.processes.remove(&node).expect("a process"));
+        let now = Duration::from_nanos(self.now);
+        let mut process = links.processes.remove(&node).expect("a process");
         for probe in process.schedule.take_due(now) {
             let Node::Server(peer) = probe.peer else { continue };
             match self.rng.percent(links.loss(process.host, host(DeviceId(peer.0)), Port::Data)) {
@@ -204,7 +211,8 @@ impl World {
             plan.down.iter().for_each(|server| self.mdm.mark_down(DeviceId(server.0)));
             let penalties = plan.penalties(PoolId(1));
             for pg in self.mdm.pgs() {
-                let (config, penalty) = (self.mdm.config(pg), |it: &DeviceId| penalties.get(&SdsId(it.0)).copied());
+                let config = self.mdm.config(pg);
+                let penalty = |it: &DeviceId| penalties.get(&SdsId(it.0)).copied();
                 let replicas = config.primary.into_iter().chain(config.in_sync.iter().map(|member| member.device));
                 if let Some(best) = replicas.min_by_key(penalty) {
                     self.mdm.move_primary(pg, best);
@@ -225,7 +233,8 @@ impl World {
         for pg in self.mdm.pgs() {
             let replicas = servers(self.mdm.replicas(pg).to_vec());
             let in_sync = servers(self.mdm.complete(pg).iter().map(|member| member.device).collect());
-            let (min_in_sync, holders) = (links.min_in_sync, Vec::new());
+            let min_in_sync = links.min_in_sync;
+            let holders = Vec::new();
             let shape = PgShape { pool: pg.pool, replicas, in_sync, min_in_sync, holders, min_holders: 0 };
             *layout.pgs.entry(shape).or_default() += 1;
         }

@@ -55,7 +55,8 @@ fn cluster(seed: u64, hosts: usize, rng: &mut Rng) -> World {
     }
     mdm.set_min_in_sync(min_in_sync);
     let mut world = World::start(seed, Rng::new(seed), mdm, servers.iter().copied().map(device).collect());
-    (world.no_faults, world.decays) = (true, false);
+    world.no_faults = true;
+    world.decays = false;
     for client in world.clients.len()..hosts {
         world.clients.push(Client::new(client as u64));
         (0..2).for_each(|_| world.after(MS, SimEvent::Call(client)));
@@ -70,7 +71,9 @@ fn cluster(seed: u64, hosts: usize, rng: &mut Rng) -> World {
 /// of a served client in ms.
 fn run(mut world: World, phases: &[Vec<Fault>]) -> Result<(u64, u64), String> {
     world.run(world.now + 4_000 * MS, |_| false)?;
-    let (mut so_far, mut demands, mut longest) = (Vec::new(), 0, 0);
+    let mut so_far = Vec::new();
+    let mut demands = 0;
+    let mut longest = 0;
     for faults in phases {
         // A link is not trusted again at once, and a replica that was cut off must first be resynced.
         so_far.extend(faults);
@@ -80,7 +83,8 @@ fn run(mut world: World, phases: &[Vec<Fault>]) -> Result<(u64, u64), String> {
         let waits = watch(&mut world)?;
         let served: Hosts = waits.iter().filter(|(_, wait)| **wait <= MAX_WAIT).map(|(client, _)| *client).collect();
         if !is_acceptable(&choices, &served) {
-            let (faults, links) = (describe(&so_far), world.links.as_ref().expect("set above"));
+            let faults = describe(&so_far);
+            let links = world.links.as_ref().expect("set above");
             return Err(format!(
                 "S40: {served:?} are served, not one of {choices:?}, with {faults} in {site:?}: {links}"
             ));
@@ -97,7 +101,9 @@ fn run(mut world: World, phases: &[Vec<Fault>]) -> Result<(u64, u64), String> {
 
 /// Runs one phase, and returns each client's longest wait in it.
 fn watch(world: &mut World) -> Result<BTreeMap<usize, u64>, String> {
-    let (end, mut began, mut waits) = (world.now + PHASE, BTreeMap::new(), BTreeMap::new());
+    let end = world.now + PHASE;
+    let mut began = BTreeMap::new();
+    let mut waits = BTreeMap::new();
     while world.now < end {
         world.run(world.now + 100 * MS, |_| false)?;
         for (index, client) in world.clients.iter().enumerate() {

@@ -101,6 +101,7 @@ impl Mdm {
     fn set_holders(&mut self, pg: PgId, holders: Vec<Holder>) {
         let config = &mut self.pgs.get_mut(&pg).expect("known PG").config;
         let scheme = config.coding.as_ref().expect("a coded PG").scheme;
-        (config.epoch, config.coding) = (config.epoch.next(), Some(Arc::new(Coding { scheme, holders })));
+        config.epoch = config.epoch.next();
+        config.coding = Some(Arc::new(Coding { scheme, holders }));
     }
 }

@@ -171,7 +171,8 @@ impl Mdm {
         let Placement { config, targets, .. } = &self.pgs[&pg];
         let may = config.in_sync.iter().any(|member| member.device == to && self.is_alive(*member));
         if may && config.primary.is_some() {
-            let (targets, in_sync) = (targets.clone(), config.in_sync.clone());
+            let targets = targets.clone();
+            let in_sync = config.in_sync.clone();
             self.open_epoch_on(pg, targets, in_sync, Some(to));
         }
     }
@@ -327,7 +328,8 @@ impl Mdm {
 
     /// Applies a primary's proposal by compare-and-set. Returns `false` if it can never commit.
     pub(super) fn propose(&mut self, proposal: &Proposal, from: Member) -> bool {
-        let (pg, config) = (proposal.pg, self.config(proposal.pg).clone());
+        let pg = proposal.pg;
+        let config = self.config(proposal.pg).clone();
         let current = config.epoch == proposal.expected_epoch && config.primary_member() == Some(from);
         if !current || !self.is_alive(from) {
             return false;
@@ -494,7 +496,8 @@ impl Placement {
 
     /// Returns the PG's devices after its replica move, if this in-sync set allows removing the old replica.
     fn after_move(&self, in_sync: &[Member]) -> Option<Targets> {
-        let (leaving, target) = (self.targets.leaving?, self.move_target()?);
+        let leaving = self.targets.leaving?;
+        let target = self.move_target()?;
         let others = in_sync.iter().filter(|member| member.device != leaving).count();
         let has = in_sync.iter().any(|member| member.device == target);
         (has && others + 1 >= self.targets.replicas.len()).then(|| self.targets.without(leaving))
@@ -505,7 +508,8 @@ impl Placement {
         if self.holders.is_empty() {
             self.holders = before;
         }
-        let (in_sync, replicas) = (&self.config.in_sync, &self.targets.replicas);
+        let in_sync = &self.config.in_sync;
+        let replicas = &self.targets.replicas;
         self.holders.retain(|holder| replicas.contains(&holder.device));
         for holder in &mut self.holders {
             if let Some(now) = in_sync.iter().find(|now| now.device == holder.device) {

@@ -117,7 +117,9 @@ impl Image {
     /// Applies another replica's differing blocks, using the snapshot layer tree by which they were computed (layer
     /// rule L11).
     pub(crate) fn put_layers(&mut self, id: ChunkId, image: &ChunkDelta<Data>, tree: &Tree) {
-        let (chunk, bad, headers) = (self.chunks.entry(id).or_default(), &mut self.bad, &mut self.headers);
+        let chunk = self.chunks.entry(id).or_default();
+        let bad = &mut self.bad;
+        let headers = &mut self.headers;
         let present: Vec<LayerId> = chunk.all().into_keys().collect();
         let mut put = |layer, block, value| {
             bad.remove(&(ChunkId { layer, ..id }, block));

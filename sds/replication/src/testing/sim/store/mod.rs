@@ -100,13 +100,16 @@ impl Image {
             }
             Effect::Repair { chunk, extent, data, .. } => {
                 let first_block = (extent.offset / BLOCK) as u16;
-                let (layer, blocks, content) = (LayerId(0), data.len() as u16, RunContent::Data(data));
+                let layer = LayerId(0);
+                let blocks = data.len() as u16;
+                let content = RunContent::Data(data);
                 self.blocks(chunk, &[BlockRun { layer, first_block, blocks, content }]);
             }
             Effect::ReplaceOperations { operations, watermark, last, .. } => {
                 self.operations.replace(&operations);
                 self.floor = self.floor.max(last);
-                (self.watermark, self.watermark_volatility) = (watermark, volatility);
+                self.watermark = watermark;
+                self.watermark_volatility = volatility;
             }
             other => panic!("not a store change: {other:?}"),
         }
@@ -115,7 +118,8 @@ impl Image {
     /// Raises the persisted watermark: the write sequence up to which in-sync replicas are identical.
     pub(super) fn raise_watermark(&mut self, watermark: Sequence, volatility: VolatilityId) {
         if watermark >= self.watermark {
-            (self.watermark, self.watermark_volatility) = (watermark, volatility);
+            self.watermark = watermark;
+            self.watermark_volatility = volatility;
         }
     }
 
@@ -304,7 +308,9 @@ impl PgStore {
         }
         self.applied = self.durable.clone();
         self.reserved.clear();
-        (self.reserved_slots, self.taken, self.granted) = (0, 0, Space::NONE);
+        self.reserved_slots = 0;
+        self.taken = 0;
+        self.granted = Space::NONE;
         self.failed = None;
     }
 
@@ -365,7 +371,9 @@ impl PgStore {
             self.dropped += 1;
             return false;
         }
-        (self.applied, self.durable, self.dropped) = (Image::default(), Image::default(), 0);
+        self.applied = Image::default();
+        self.durable = Image::default();
+        self.dropped = 0;
         true
     }
 
@@ -402,7 +410,8 @@ mod tests {
     #[test]
     fn changes_submitted_before_a_failure_become_durable() {
         let mut store = PgStore::default();
-        let (chunk, version) = (ChunkId::default(), Version { epoch: Epoch(1), sequence: Sequence(1) });
+        let chunk = ChunkId::default();
+        let version = Version { epoch: Epoch(1), sequence: Sequence(1) };
         let change = |n| Effect::SetVersion { ticket: EffectTicket(n), chunk, version: Some(version) };
         let mut submit = |n, effect, fails| store.change(EffectTicket(n), effect, VolatilityId(1), fails);
         assert!(!submit(1, change(1), false) && submit(2, change(2), true));

@@ -16,7 +16,8 @@ const ID: StripeId = StripeId { epoch: 3, counter: 1 << 40 };
 
 /// Returns a stripe of blocks 7, 9 and 200.
 fn stripe() -> Stripe {
-    let (scheme, blocks) = ("2+1".parse().unwrap(), data(3, 6));
+    let scheme = "2+1".parse().unwrap();
+    let blocks = data(3, 6);
     let format = StripeFormat {
         scheme,
         compression: Compression::None,
@@ -61,13 +62,16 @@ fn request(request: ShardRequest<Payload>) -> Body<Payload> {
 /// Returns a request to store the last shard at `position`.
 fn put(position: u8) -> Body<Payload> {
     let Stripe { header, mut shards, .. } = stripe();
-    let (header, data) = (Arc::new(header), Payload::computed(shards.swap_remove(2).data));
-    let (chunk, position) = (ChunkId::default(), ShardPosition::new(position));
+    let header = Arc::new(header);
+    let data = Payload::computed(shards.swap_remove(2).data);
+    let chunk = ChunkId::default();
+    let position = ShardPosition::new(position);
     request(ShardRequest::Put { chunk, header, position, data, may_use_reserve: true })
 }
 
 pub(super) fn bodies() -> Vec<Body<Payload>> {
-    let (round, chunk) = (Round(5), ChunkId::default());
+    let round = Round(5);
+    let chunk = ChunkId::default();
     let key = StripeKey { chunk, id: ID };
     let stack = |is_damaged, shards| ListedStack { stack: chunk, is_damaged, shards };
     let stacks = vec![stack(true, Vec::new()), stack(false, vec![(chunk, Arc::new(stripe().header))])];

@@ -32,7 +32,8 @@ fn digests(tree: Option<Arc<Tree>>, layer: LayerId) -> Digests {
 }
 
 fn bodies() -> Vec<Body<Payload>> {
-    let (round, chunk) = (Round(5), ChunkId::default());
+    let round = Round(5);
+    let chunk = ChunkId::default();
     let version = Version { epoch: Epoch(3), sequence: Sequence(4) };
     let client = ClientKey { sdc: SdcId(1), volume: VolumeId(2) };
     let snapshot = OperationSnapshot { entries: operations(), low_waters: vec![(client, OperationId(8))] };
@@ -122,11 +123,13 @@ fn bodies() -> Vec<Body<Payload>> {
 
 /// Returns sample replication messages that refer to snapshot layers, for the encoding tests.
 fn layered_bodies() -> Vec<Body<Payload>> {
-    let (round, chunk) = (Round(5), ChunkId::default());
+    let round = Round(5);
+    let chunk = ChunkId::default();
     let mut tree = Tree::new();
     let head = tree.add_layer(LayerId(0)).unwrap();
     tree.add_layer(LayerId(0)).unwrap();
-    let (tree, other) = (Some(Arc::new(tree)), Some(Arc::new(Tree::new())));
+    let tree = Some(Arc::new(tree));
+    let other = Some(Arc::new(Tree::new()));
     let version = Some(Version { epoch: Epoch(3), sequence: Sequence(4) });
     let run = |layer, content| BlockRun { layer, first_block: 7, blocks: 2, content };
     let runs = vec![
@@ -141,7 +144,8 @@ fn layered_bodies() -> Vec<Body<Payload>> {
     let live = LiveLayer { layer: head, tree: tree.clone() };
     let Body::Write { write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
     let write = OrderedWrite { layer: head, reservation: Some(ReservationId::new(77)), ..write };
-    let (previous, committed) = (Sequence(1), Sequence(1));
+    let previous = Sequence(1);
+    let committed = Sequence(1);
     vec![
         Body::Write { round, previous, committed, write },
         Body::DigestsRequest { round, chunk, tree: tree.clone(), layers: LayerSelection::ALL },
@@ -160,7 +164,8 @@ fn layered_bodies() -> Vec<Body<Payload>> {
 }
 
 fn paging_bodies() -> Vec<Body<Payload>> {
-    let (round, chunk) = (Round(7), ChunkId::default());
+    let round = Round(7);
+    let chunk = ChunkId::default();
     let page = |from, to| {
         let entries = vec![ChunkEntry { chunk, version: None }];
         Body::VersionPage { round, watermark: Sequence(5), range: ChunkRange { from, to }, entries }
@@ -174,7 +179,8 @@ fn paging_bodies() -> Vec<Body<Payload>> {
 }
 
 fn grant_bodies() -> Vec<Body<Payload>> {
-    let (round, id) = (Round(7), Round(8));
+    let round = Round(7);
+    let id = Round(8);
     let Body::Write { previous, committed, write, .. } = bodies().swap_remove(0) else { panic!("it is the first one") };
     let write = OrderedWrite { reservation: Some(ReservationId::GRANT), ..write };
     vec![
@@ -192,7 +198,8 @@ fn message(body: Body<Payload>) -> Message<Payload> {
 fn every_message_arrives_as_sent_and_no_prefix_of_it_is_a_message() {
     let all = [bodies(), layered_bodies(), paging_bodies(), grant_bodies(), coded::bodies()];
     for message in all.into_iter().flatten().map(message) {
-        let (mut bytes, mut trees) = (Vec::new(), LastTrees::default());
+        let mut bytes = Vec::new();
+        let mut trees = LastTrees::default();
         let payload = encode(&message, &mut trees, &mut bytes);
         let decode = |bytes: &[u8], payload| decode(bytes, payload, &mut LastTrees::default());
         assert_eq!(decode(&bytes, payload.clone()), Ok(message.clone()));
@@ -263,7 +270,8 @@ fn the_checksums_of_protocol_7_show_only_which_blocks_a_replica_has() {
 
 #[test]
 fn a_tree_goes_over_a_connection_once() {
-    let (mut sender, mut receiver) = (LastTrees::default(), LastTrees::default());
+    let mut sender = LastTrees::default();
+    let mut receiver = LastTrees::default();
     let mut lengths = Vec::new();
     for message in [1, 1, 2, 1].map(|nth| message(layered_bodies().swap_remove(nth))) {
         let mut bytes = Vec::new();

@@ -123,7 +123,8 @@ impl feature::Recovery {
             );
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         };
-        let (revision, index) = (Revision(part.revision), part.index);
+        let revision = Revision(part.revision);
+        let index = part.index;
         if revision <= cluster.revision_of_backup {
             return done(0_u64);
         }
@@ -192,7 +193,8 @@ impl feature::Recovery {
         trial.update_derived_state(context);
         trial.invariants().check()?;
         let too_late = self.merge_catalog(context, &catalog)?;
-        let (pools, volumes) = (counted(catalog.pools.len(), "pool"), counted(catalog.volumes.len(), "volume"));
+        let pools = counted(catalog.pools.len(), "pool");
+        let volumes = counted(catalog.volumes.len(), "volume");
         let what = format!(
             "its catalog (saved cluster map) of revision {revision} is the newest so far, with {pools} and {volumes}"
         );
@@ -239,7 +241,8 @@ impl feature::Recovery {
     /// Raises the id counters. The lost cluster may have been restored again after the backup, and then used higher id
     /// ranges.
     fn raise_counters(&mut self, restores: u32) {
-        let (short, long) = ((restores + 1) * State::RESTORE_SKIP_SHORT, u64::from(restores + 1) * State::RESTORE_SKIP);
+        let short = (restores + 1) * State::RESTORE_SKIP_SHORT;
+        let long = u64::from(restores + 1) * State::RESTORE_SKIP;
         let mut counters = self.counters();
         let skipped = (counters.volume.next(), VolumeId(long));
         let ids = &mut counters;

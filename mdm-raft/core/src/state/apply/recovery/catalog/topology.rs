@@ -118,19 +118,27 @@ impl feature::Recovery {
                 return Err(format!("its device {} has a different UUID than the cluster's", device.id));
             }
             if row.pool != device.pool {
-                (row.pool, row.draining, row.drain_is_temporary, row.needs_refill) = (device.pool, None, false, false);
+                row.pool = device.pool;
+                row.draining = None;
+                row.drain_is_temporary = false;
+                row.needs_refill = false;
             }
             if row.sds != device.sds && row.incarnation < device.incarnation && (row.awaited || adoption.recovering) {
                 // The disk has moved since, so whatever its former server has reported is from a stale copy (S37).
                 row.draining = row.draining.filter(|_| !row.drain_is_temporary);
-                (row.sds, row.awaited, row.reported_by, row.drain_is_temporary) = (device.sds, true, None, false);
+                row.sds = device.sds;
+                row.awaited = true;
+                row.reported_by = None;
+                row.drain_is_temporary = false;
                 row.set_in_service(false, context.log_time);
                 self.forget_reports_of(row.id);
                 self.pgs_mut().record_version_of_catalog();
             }
             if row.awaited && row.incarnation < device.incarnation {
                 // The device may have been reset since the backup, which restarts its journal.
-                (row.incarnation, row.journal_groups, row.refused) = (device.incarnation, 0, None);
+                row.incarnation = device.incarnation;
+                row.journal_groups = 0;
+                row.refused = None;
             }
             owners.insert(row.sds);
             self.put(row);
@@ -168,8 +176,8 @@ impl feature::Recovery {
         let mut rows = Vec::new();
         for (id, sds) in servers {
             let name = claim_name(&mut taken, checked_name(&sds.name)?, id.get());
-            let (domain, fault_set) =
-                (DomainId(sds.domain_id), Some(FaultSetId(sds.fault_set_id)).filter(|it| it.0 != 0));
+            let domain = DomainId(sds.domain_id);
+            let fault_set = Some(FaultSetId(sds.fault_set_id)).filter(|it| it.0 != 0);
             rows.push(match self.sds.get(id).cloned() {
                 Some(row) => Sds { name, domain, fault_set, former_name: row.former_name.or(Some(row.name)), ..row },
                 None => Sds {
@@ -297,8 +305,10 @@ impl feature::Recovery {
             in_sync,
             volatility: VolatilityId(known.volatility.get().saturating_add(State::RESTORE_SKIP)).max(before.1),
         };
-        let (fallbacks, lost_unflushed) = (Vec::new(), BTreeSet::new());
-        let (since, coding) = (context.revision, known.erasure.map(Coding::unaudited));
+        let fallbacks = Vec::new();
+        let lost_unflushed = BTreeSet::new();
+        let since = context.revision;
+        let coding = known.erasure.map(Coding::unaudited);
         let verification = self.pgs.get(id).map(|pg| pg.verification).unwrap_or_default();
         Pg { id, replicas, config, since, forced: false, leaving, fallbacks, lost_unflushed, coding, verification }
     }

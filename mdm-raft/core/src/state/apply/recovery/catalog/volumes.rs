@@ -31,9 +31,12 @@ impl feature::Recovery {
         let mut trees: BTreeMap<_, _> = trees.collect::<Result<_, String>>()?;
         let unaccounted = self.volume_id_accounting().map(|(_, ids)| ids.to_vec()).unwrap_or_default();
         let present: BTreeSet<VtreeId> = self.volumes.values().map(|volume| volume.vtree).collect();
-        let (mut adopted, mut left, mut too_late) = (BTreeMap::new(), BTreeSet::new(), Vec::new());
+        let mut adopted = BTreeMap::new();
+        let mut left = BTreeSet::new();
+        let mut too_late = Vec::new();
         for raw in &catalog.volumes {
-            let (id, pool) = (VtreeId(raw.vtree_id), PoolId(raw.pool_id));
+            let id = VtreeId(raw.vtree_id);
+            let pool = PoolId(raw.pool_id);
             let plain = VolumeTree { id, pool, changed: Revision(0), layers: Tree::new(), moving: None };
             let volume = decode_reported_volume(trees.get(&id).unwrap_or(&plain), raw.clone())?;
             let before = self.volumes.get(volume.id);

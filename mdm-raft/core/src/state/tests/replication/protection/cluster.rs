@@ -124,17 +124,20 @@ impl Cluster {
     }
 
     pub(super) fn restore_mdms(&mut self) {
-        let (mut world, lost) = (restored(&self.mdm_backup), &self.site.world);
-        (world.now, world.wall_offset_ms) = (lost.now, lost.wall_offset_ms);
+        let mut world = restored(&self.mdm_backup);
+        let lost = &self.site.world;
+        world.now = lost.now;
+        world.wall_offset_ms = lost.wall_offset_ms;
         if self.bug == Some(Bug::RestoreIgnoresPoints) {
             world.state.config.put(ConfigRow::Position(Position { command_version_used: 9, ..world.state.position() }));
         }
         returns(&mut world, 1..=2, &lost.state);
         world.ok(end(&[]));
-        (self.mdm_backup, self.site.world) = (world.state.dump(), world);
+        self.mdm_backup = world.state.dump();
+        self.site.world = world;
         if self.bug == Some(Bug::RestoredRetentionApplies) {
-            let (wanted, old) =
-                (self.keep, self.site.world.state.backups().all_backup_schedules().next().unwrap().keep.last);
+            let wanted = self.keep;
+            let old = self.site.world.state.backups().all_backup_schedules().next().unwrap().keep.last;
             self.set_schedule(old);
             self.keep = wanted;
         }
@@ -154,7 +157,8 @@ impl Cluster {
     }
 
     pub(super) fn backup_findings(&self) -> Vec<Finding> {
-        let (state, backups) = (&self.site.world.state, retention::newest(&self.undamaged(), self.now_ms()));
+        let state = &self.site.world.state;
+        let backups = retention::newest(&self.undamaged(), self.now_ms());
         let inventory = (self.bug != Some(Bug::TrustsOwnRecords))
             .then(|| (state.revision(), pb::Inventory { backups, problems: Vec::new() }));
         health::backups::findings(state, self.target(), inventory.as_ref(), self.now_ms())
@@ -182,7 +186,8 @@ impl Cluster {
             match job.kind {
                 BackupJobKind::Prune => finish.deleted_backups = self.prune(&job)?,
                 BackupJobKind::Verify => {
-                    (finish.failure, finish.damaged) = ("bad checksum".into(), true);
+                    finish.failure = "bad checksum".into();
+                    finish.damaged = true;
                     finish.damaged_volumes = volumes.map(|it| it.name).collect();
                 }
                 _backup => self.backups.push(pb::Backup {

@@ -74,7 +74,8 @@ fn each_behaviour_of_release_0_4_is_caught() {
 }
 
 fn run(seed: u64, bug: Option<Bug>) -> Verdict {
-    let (mut rng, [mut a, b]) = (ChaCha8Rng::seed_from_u64(seed), pair());
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let [mut a, b] = pair();
     a.world.ok(create_volume("mail", BLOCK));
     let [primary, standby] = [a, b].map(|site| Cluster::new(site, key(0), bug));
     let mut model = Model { primary, standby, received: Default::default(), guest: None, next_point: 0, bug };
@@ -97,8 +98,8 @@ fn run(seed: u64, bug: Option<Bug>) -> Verdict {
 impl Model {
     fn advance_to(&mut self, step: u64) {
         for cluster in [&mut self.primary, &mut self.standby] {
-            (cluster.site.world.now, cluster.site.world.wall_offset_ms) =
-                ((step + 1) * MINUTE_MS, (step + 1) * MINUTE_MS);
+            cluster.site.world.now = (step + 1) * MINUTE_MS;
+            cluster.site.world.wall_offset_ms = (step + 1) * MINUTE_MS;
             cluster.writable().iter().for_each(|volume| cluster.site.write(volume, 0, step));
         }
     }
@@ -184,12 +185,18 @@ impl Model {
 
     fn transfer(&mut self) -> Verdict {
         self.next_point += 1;
-        let (id, primary, standby) = (self.next_point, &mut self.primary.site, &mut self.standby);
+        let id = self.next_point;
+        let primary = &mut self.primary.site;
+        let standby = &mut self.standby;
         primary.assign(1);
         primary.take_point(&standby.site, id);
-        let (row, reports, mut volumes, mut blocks) = (primary.row(), standby.key_reports(), Vec::new(), Vec::new());
+        let row = primary.row();
+        let reports = standby.key_reports();
+        let mut volumes = Vec::new();
+        let mut blocks = Vec::new();
         for (member, volume) in primary.world.state.replications().members_of(&row) {
-            let (state, mut wrapped_key) = (&standby.site.world.state, volume.wrapped_key.clone());
+            let state = &standby.site.world.state;
+            let mut wrapped_key = volume.wrapped_key.clone();
             if let Some(copy) = state.volume_by_name(&volume.name).filter(|_| self.bug != Some(Bug::TakesAnyKey)) {
                 let held = &state.replications().newest_content(&standby.site.row(), copy).wrapped_key;
                 wrapped_key = standby.declined.choose(copy.id, held, wrapped_key, &reports, true);
@@ -206,7 +213,8 @@ impl Model {
             });
         }
         let begin = proto::BeginReceive { name: row.name, rpo_ms: row.rpo_ms, volumes, ..Default::default() };
-        let (taken_at_ms, standby) = (standby.now_ms(), &mut standby.site);
+        let taken_at_ms = standby.now_ms();
+        let standby = &mut standby.site;
         standby.world.wall_offset_ms = standby.world.now;
         if let Some(why) = standby.world.apply(standby.step(&row.uuid, id, Step::BeginReceive(begin))).error() {
             return Err(format!("S33: the replication has stopped: {why}"));
@@ -224,7 +232,8 @@ impl Model {
     fn check(&mut self) -> Verdict {
         self.check_failover()?;
         for cluster in [&self.primary, &self.standby] {
-            let (found, backups) = (cluster.backup_findings(), cluster.undamaged());
+            let found = cluster.backup_findings();
+            let backups = cluster.undamaged();
             // A restore loses the assignments since its backup, and that finding asks for them.
             let is_restored = found.iter().any(|finding| finding.code == Code::RetentionHeld);
             for volume in cluster.writable().iter().filter(|volume| volume.policy.is_some() || !is_restored) {

@@ -165,7 +165,8 @@ impl Thread {
 
     /// Restarts the simulated data thread in a new incarnation, with the cluster map that names it.
     pub(super) fn restart(&mut self, map: Rc<Map>) {
-        let (replicas, newest) = (std::mem::take(&mut self.replicas), std::mem::take(&mut self.newest));
+        let replicas = std::mem::take(&mut self.replicas);
+        let newest = std::mem::take(&mut self.newest);
         *self = Self { replicas, newest, ..Self::new(self.device, self.no_gate) };
         self.apply_map(map);
     }
@@ -194,7 +195,10 @@ impl Thread {
                 let others: Vec<DeviceId> = others.collect();
                 let copy = self.replicas.entry(*pg).or_default();
                 for to in &others {
-                    let (from, pg, epoch, copy) = (self.device, *pg, group.epoch, copy.clone());
+                    let from = self.device;
+                    let pg = *pg;
+                    let epoch = group.epoch;
+                    let copy = copy.clone();
                     self.out.messages.push((*to, Message::Reconcile { from, pg, epoch, copy }));
                 }
                 let opening = others.iter().copied().collect();
@@ -323,7 +327,8 @@ impl Thread {
         }
         primary_pg.pending.insert(write, (client, primary_pg.others.iter().copied().collect()));
         for to in &primary_pg.others {
-            let (from, epoch) = (self.device, primary_pg.epoch);
+            let from = self.device;
+            let epoch = primary_pg.epoch;
             self.out.messages.push((*to, Message::Order { from, pg, epoch, write, layer }));
         }
     }

@@ -312,7 +312,8 @@ impl Simulation {
                 let moves = (0..3).filter_map(|_| {
                     let pg = pgs.choose(&mut self.random)?;
                     let to = pg.config.in_sync.choose(&mut self.random)?.device.get();
-                    let (index, expected_epoch) = (pg.id.index.get(), pg.config.epoch.get());
+                    let index = pg.id.index.get();
+                    let expected_epoch = pg.config.epoch.get();
                     Some(proto::LeadMove { index, expected_epoch, to_device_id: to })
                 });
                 let moves = transfer_primaries(moves.collect());
@@ -367,7 +368,8 @@ impl Simulation {
 
 #[test]
 fn every_snapshot_is_consistent_under_faults() {
-    let (mut runs, mut snapshots) = (0, 0);
+    let mut runs = 0;
+    let mut snapshots = 0;
     for seed in Seeds::half_fixed(60) {
         let taken = Simulation::new(seed, InjectedBug::Nothing).run();
         snapshots += taken.unwrap_or_else(|why| panic!("seed {seed}: {why}"));

@@ -26,7 +26,8 @@ fn seal_during_a_proposal(seed: u64) -> Ended {
     world.write(chunk(0), 0, 2)?;
     world.reset_unaudited(H)?;
     world.nodes.get_mut(&A).expect("known node").mdm_blocked_until = world.now + 2_000 * MS;
-    (world.holder_mut(H).capacity, world.pool_mut().permits) = (Some(0), u64::MAX);
+    world.holder_mut(H).capacity = Some(0);
+    world.pool_mut().permits = u64::MAX;
     world.wait(1_000)?;
     let outcome = world.try_seal(chunk(0), SealReason::Space)?;
     let full = Some(Outcome::Refused(PgRejection::NoSpace { device: H }));
@@ -63,7 +64,8 @@ fn gap_during_a_resync(seed: u64) -> Ended {
     world.audit(false)?;
     world.require(|world| !is_complete(world, H), "a holder that lacks a shard stays complete")?;
     ensure(!world.mdm.all_in_sync(), || "the resync has ended too early".to_owned())?;
-    (world.holder_mut(H).capacity, world.pool_mut().pauses_resyncs) = (None, false);
+    world.holder_mut(H).capacity = None;
+    world.pool_mut().pauses_resyncs = false;
     world.finish()
 }
 
@@ -98,7 +100,8 @@ fn absent_from_a_scrub(seed: u64) -> Ended {
 /// H is reset during the first of a scrub's two pages.
 fn rebuild_during_a_scrub(seed: u64) -> Ended {
     let mut world = two_plus_one(seed)?;
-    let (first, second) = (world.write_stripe(chunk(0))?, world.write_stripe(chunk(1))?);
+    let first = world.write_stripe(chunk(0))?;
+    let second = world.write_stripe(chunk(1))?;
     world.audit(true)?;
     world.wait_until("the scrub runs", |world| world.pool().holders[&A].verified.contains(&first))?;
     world.pool_mut().permits = 0;

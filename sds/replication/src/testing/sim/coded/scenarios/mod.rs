@@ -100,7 +100,8 @@ fn erasure_patterns(seed: u64) -> Ended {
     let intact = world.try_read(chunk(0))?;
     ensure(matches!(intact, Some(Outcome::Read { .. })), || format!("the local blocks read as {intact:?}"))?;
     let key = world.seal(chunk(0), SealReason::Age)?;
-    let (total, m) = (scheme.total_shards() as u32, scheme.parity_shards());
+    let total = scheme.total_shards() as u32;
+    let m = scheme.parity_shards();
     for pattern in (1..1_u32 << total).filter(|pattern| pattern.count_ones() as usize <= m + 1) {
         let failed: Vec<DeviceId> =
             (0..total).filter(|at| (pattern >> at) & 1 == 1).map(|at| DeviceId(at + 1)).collect();
@@ -158,7 +159,8 @@ fn seal_behind_the_audit(seed: u64) -> Ended {
     world.wait(1_000)?;
     world.holder_mut(H).capacity = Some(0);
     world.seal(chunk(0), SealReason::Space)?;
-    (world.holder_mut(H).capacity, world.pool_mut().permits) = (None, u64::MAX);
+    world.holder_mut(H).capacity = None;
+    world.pool_mut().permits = u64::MAX;
     world.finish()
 }
 
@@ -184,7 +186,8 @@ fn sealing_a_snapshot(seed: u64, put_ms: u64) -> Result<World, String> {
     world.take_snapshot()?;
     world.write(chunk(0), 3, 1)?;
     world.wait(1_000)?;
-    (world.holder_mut(H).put_delay, world.pool_mut().never_merges) = (put_ms * MS, Some(A));
+    world.holder_mut(H).put_delay = put_ms * MS;
+    world.pool_mut().never_merges = Some(A);
     world.begin_seal(chunk(0), frozen, SealReason::Age)?;
     Ok(world)
 }
@@ -236,7 +239,8 @@ fn damaged_row(seed: u64) -> Ended {
     world.write(chunk(0), 0, BLOCKS)?;
     world.reset_unaudited(H)?;
     let pool = world.pool_mut();
-    (pool.damaged_row, pool.permits) = (Some(chunk(0)), u64::MAX);
+    pool.damaged_row = Some(chunk(0));
+    pool.permits = u64::MAX;
     world.finish()
 }
 
@@ -301,7 +305,8 @@ fn salvage(seed: u64) -> Ended {
     let has_orphan = world.pool().holders.values().any(|holder| holder.shards.contains_key(&orphan));
     ensure(has_orphan && world.pool().salvages.is_empty(), || "the orphan is deleted or searched".to_owned())?;
     // Blocks 1 and 2 have the checksums of the lost ones, which does not show that they are the same.
-    let (request, layer) = (world.own_request(), world.head());
+    let request = world.own_request();
+    let layer = world.head();
     world.step(H, PG, Event::Coded(Box::new(CodedEvent::Salvage(request, layer, old))))?;
     let outcome = world.outcome(H, request)?;
     ensure(outcome == Some(Outcome::Refused(PgRejection::Cancelled)), || format!("the salvage has {outcome:?}"))?;
@@ -359,8 +364,10 @@ fn begin_whole_chunk(world: &mut World) -> Result<RequestId, String> {
 
 fn resent_whole_chunk(seed: u64) -> Ended {
     let mut world = two_plus_one(seed)?;
-    let (first, resend) = (begin_whole_chunk(&mut world)?, begin_whole_chunk(&mut world)?);
-    let (first, resend) = (world.outcome(A, first)?, world.outcome(A, resend)?);
+    let first = begin_whole_chunk(&mut world)?;
+    let resend = begin_whole_chunk(&mut world)?;
+    let first = world.outcome(A, first)?;
+    let resend = world.outcome(A, resend)?;
     let is_once = matches!(first, Some(Outcome::Written { .. })) && first == resend;
     ensure(is_once, || format!("E15: a write has {first:?}, and its resend {resend:?}"))?;
     world.settle_shards()?;
