@@ -82,8 +82,8 @@ fn scan_range(start: u64, end: u64, forms: &[Vec<u8>], read: &mut impl FnMut(u64
         }
         let there = kept + got;
         found |= contains(&buffer[..there], forms);
-        at = at + got as u64;
-        searched = searched + got as u64;
+        at += got as u64;
+        searched += got as u64;
         kept = there.min(longest);
         buffer.copy_within(there - kept..there, 0);
     }

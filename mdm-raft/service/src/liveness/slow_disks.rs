@@ -253,7 +253,7 @@ mod tests {
         fn window(&mut self, means: &[(u64, u64)]) -> Vec<SlowDiskChange> {
             for (disk, (ios, us)) in self.disks.values_mut().zip(means) {
                 disk.ios += ios;
-                disk.us = disk.us + ios * us;
+                disk.us += ios * us;
             }
             let findings = self.detector.close_window(&self.disks, &self.placed, 60 * WINDOW_MS);
             for (id, why) in &findings {

@@ -134,7 +134,7 @@ impl AuditPacer {
         // The k+m shards of a stripe together cost its data, as the replicas of a chunk do.
         let bytes = mean_shard_bytes(store, pg) * scheme.data_shards() as u64 / scheme.total_shards() as u64;
         self.last_verified = pg;
-        self.scrub_bytes = self.scrub_bytes - bytes as i64;
+        self.scrub_bytes -= bytes as i64;
         self.take(pg)
     }
 

@@ -280,7 +280,7 @@ async fn send_heartbeats(task: HeartbeatTask) {
                     }
                     if let Some(latency_us) = behavior.disk_latency_us {
                         disk_ios += 100;
-                        disk_us = disk_us + 100 * latency_us;
+                        disk_us += 100 * latency_us;
                     }
                     let device = DeviceBeat {
                         device_id: task.device,
