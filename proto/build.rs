@@ -3,51 +3,30 @@
 
 use std::{env, fs, path::PathBuf};
 
-use protox::{prost::Message as _, prost_reflect::prost_types::FileDescriptorSet};
+use protox::{
+    prost::Message as _,
+    prost_reflect::{DescriptorPool, prost_types::FileDescriptorSet},
+};
+
+const PUBLIC: &str = "RequiredAccess::Public";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=pflex");
-    let descriptors = protox::compile(
-        [
-            "pflex/mdm.proto",
-            "pflex/alerts.proto",
-            "pflex/comparisons.proto",
-            "pflex/erasure.proto",
-            "pflex/errors.proto",
-            "pflex/grace.proto",
-            "pflex/host_record.proto",
-            "pflex/attachments.proto",
-            "pflex/attach_socket.proto",
-            "pflex/users.proto",
-            "pflex/backups.proto",
-            "pflex/replication.proto",
-            "pflex/transfer_workers.proto",
-            "pflex/nodes.proto",
-            "pflex/nvme.proto",
-            "pflex/insight.proto",
-            "pflex/lists.proto",
-            "pflex/joining.proto",
-            "pflex/recovery.proto",
-            "pflex/control.proto",
-            "pflex/cuts.proto",
-            "pflex/relocation.proto",
-            "pflex/process.proto",
-            "pflex/project_record.proto",
-            "pflex/projects.proto",
-            "pflex/properties.proto",
-            "pflex/refused.proto",
-            "pflex/snapshots.proto",
-            "pflex/temporary_mappings.proto",
-            "pflex/topology.proto",
-            "pflex/vitals.proto",
-            "pflex/volume_keys.proto",
-            "pflex/work.proto",
-        ],
-        ["."],
-    )?;
+    let mut files: Vec<_> = fs::read_dir("pflex")?.map(|entry| entry.map(|it| it.path())).collect::<Result<_, _>>()?;
+    // A fixed order keeps the generated code stable.
+    files.sort();
+    let mut compiler = protox::Compiler::new(["."])?;
+    compiler.include_source_info(true).include_imports(true).open_files(files)?;
+    let mut descriptors = compiler.file_descriptor_set();
+    // Google's comments would double the size of the descriptors in the binary.
+    descriptors
+        .file
+        .iter_mut()
+        .filter(|file| file.package() != "pflex.v1")
+        .for_each(|file| file.source_code_info = None);
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("pflex.descriptors.bin"), descriptors.encode_to_vec())?;
-    fs::write(out.join("methods.rs"), methods(&descriptors))?;
+    fs::write(out.join("rules.rs"), rules(&compiler.descriptor_pool())?)?;
     fs::write(out.join("rpc.rs"), typed_methods(&descriptors))?;
     let has_grpc = env::var_os("CARGO_FEATURE_GRPC").is_some();
     tonic_prost_build::configure()
@@ -89,12 +68,46 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Every method as `Service/Method`, for the table of who may call it.
-fn methods(descriptors: &FileDescriptorSet) -> String {
-    let services = descriptors.file.iter().flat_map(|file| &file.service);
-    let methods = services.flat_map(|service| service.method.iter().map(|method| (service.name(), method.name())));
-    let names: String = methods.map(|(service, method)| format!("\"{service}/{method}\", ")).collect();
-    format!("/// Every method there is, as `Service/Method`.\npub const METHODS: &[&str] = &[{names}];\n")
+/// The table of `auth::rules`, from the option `rule` of each method.
+fn rules(pool: &DescriptorPool) -> Result<String, String> {
+    let extension = pool.get_extension_by_name("pflex.v1.rule").ok_or("options.proto lacks the option `rule`")?;
+    let mut rows = String::new();
+    for service in pool.services() {
+        for method in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            let options = method.options();
+            let rule = options.get_extension(&extension);
+            let field = |name| rule.as_message()?.get_field_by_name(name);
+            let callers = |name| required_access(field(name)?.as_enum_number()?);
+            let flag = |name| field(name).and_then(|it| it.as_bool()).unwrap_or_default();
+            let access = callers("callers").ok_or(format!("{path} needs `option (rule) = {{ callers: ... }};`"))?;
+            let in_project = if access == PUBLIC { Some(PUBLIC) } else { callers("project") };
+            let in_project = in_project.map_or("None".to_owned(), |access| format!("Some({access})"));
+            rows += &format!(
+                "({path:?}, Rule {{ access: {access}, in_project: {in_project}, has_dry_run: {}, is_for_clients: {}, \
+                 crosses_generations: {} }}),\n",
+                flag("dry_run"),
+                flag("for_clients"),
+                flag("across_generations")
+            );
+        }
+    }
+    Ok(format!("[{rows}]"))
+}
+
+/// Translates a number of `MethodRule.Callers`.
+const fn required_access(callers: i32) -> Option<&'static str> {
+    Some(match callers {
+        1 => PUBLIC,
+        2 => "RequiredAccess::Role(Role::Monitor)",
+        3 => "RequiredAccess::Role(Role::Operator)",
+        4 => "RequiredAccess::Role(Role::Admin)",
+        5 => "RequiredAccess::Component",
+        6 => "RequiredAccess::Server",
+        7 => "RequiredAccess::Client",
+        8 => "RequiredAccess::Console",
+        _ => return None,
+    })
 }
 
 /// A module for each service, with an `rpc::Method` for each method that takes a single request.

@@ -46,6 +46,8 @@ pub const UNREACHABLE: &str = "pflex-unreachable";
 pub const RELAYED_FOR: &str = "pflex-relayed-for";
 /// The metadata key that marks the leader's reply to a relayed call.
 pub const RELAYED: &str = "pflex-relayed";
+/// The metadata key that marks a reply as partial: it shows only the objects of the project that the value names.
+pub const PARTIAL: &str = "pflex-partial";
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])* $name:ident = $text:literal / $code:ident,)*) => {
@@ -92,8 +94,8 @@ reasons! {
     /// The cluster was restored from a backup: the SDS must report its earlier state before it registers (safety rule
     /// S19).
     ReportFirst = "report-first" / FailedPrecondition,
-    /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore (safety rules S19
-    /// and S39).
+    /// The caller has seen a newer cluster generation than this MDM has, so the MDM predates a restore (safety rules
+    /// S19 and S39).
     OlderGeneration = "older-generation" / FailedPrecondition,
     /// The caller has seen changes that this MDM's history lacks: the MDM's files were rolled back (safety rule S18).
     OlderHistory = "older-history" / FailedPrecondition,

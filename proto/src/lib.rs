@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`ids`], [`sizes_and_chunk_to_pg`], [`mdm_history_position`], [`pg_config`], [`rebuild_policy`],
 //! [`codec`], [`frame`], [`data`], [`auth::io_token`], [`layer_tree`], [`grpc_error_status`], [`dry_run_path_prefix`],
-//! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::roles`], [`network`], [`powerflex_ids`],
+//! [`auth::bearer`], [`auth::join_token`], [`id_in_place_of_name`], [`auth::rules`], [`network`], [`powerflex_ids`],
 //! [`nvme`], [`pb`].
 
 mod alerts;

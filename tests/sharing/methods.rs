@@ -6,10 +6,7 @@
 use std::collections::BTreeMap;
 
 use pflex_proto::{
-    auth::{
-        project_methods::required_in_project,
-        roles::{RequiredAccess, required_access},
-    },
+    auth::rules::{RequiredAccess, Rule},
     dry_run_path_prefix::PREFIX,
     pb,
     rpc::Raw,
@@ -164,10 +161,10 @@ async fn violation(planted: &str) -> Option<String> {
         for method in &service.method {
             let path = format!("/pflex.v1.{}/{}", service.name(), method.name());
             // These need no credential, so a project's gains nothing.
-            if required_access(&path) == Some(RequiredAccess::Public) {
+            if Rule::of(&path).access == RequiredAccess::Public {
                 continue;
             }
-            let is_open = required_in_project(&path).is_some();
+            let is_open = Rule::of(&path).in_project.is_some();
             for round in 0..if is_open { REQUESTS_PER_METHOD } else { 2 } {
                 let request = generator.message(method.input_type());
                 let path = if round == 1 { format!("{PREFIX}{path}") } else { path.clone() };

@@ -1,9 +1,9 @@
-//! The gRPC reference, from the compiled `.proto` files, the table of roles and the error reasons.
+//! The gRPC reference, from the compiled `.proto` files and the error reasons.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_proto::{
-    auth::roles::{self, RequiredAccess},
+    auth::rules::{RequiredAccess, Rule},
     grpc_error_status::Reason,
     pb,
 };
@@ -40,7 +40,7 @@ fn the_page_is_up_to_date() {
     let files = FileDescriptorSet::decode(pb::DESCRIPTORS).unwrap().file;
     let mut services = BTreeMap::new();
     let mut types = BTreeMap::new();
-    for file in &files {
+    for file in files.iter().filter(|file| file.package() == "pflex.v1") {
         let root = Place { file, path: Vec::new() };
         services.extend(root.each(FILE_SERVICES, &file.service).map(|(place, it)| (it.name(), (place, it))));
         types.extend(root.each(FILE_ENUMS, &file.enum_type).map(|(place, it)| enumeration("", &place, it)));
@@ -124,7 +124,8 @@ fn service_section<'a>(
     let mut rows = Vec::new();
     let mut internal = Vec::new();
     for (at, method) in place.each(MEMBERS, &service.method) {
-        let role = match roles::required_access(&format!("/pflex.v1.{}/{}", service.name(), method.name())).unwrap() {
+        let rule = Rule::of(&format!("/pflex.v1.{}/{}", service.name(), method.name()));
+        let role = match rule.access {
             RequiredAccess::Public => "none",
             RequiredAccess::Role(role) if !SERVED_ELSEWHERE.contains(&service.name()) => role.label(),
             RequiredAccess::Role(_)
@@ -139,13 +140,20 @@ fn service_section<'a>(
         let [request, reply] = [method.input_type(), method.output_type()].map(local_name);
         let stream = if method.server_streaming() { "stream of " } else { "" };
         let types = format!("{} → {stream}{}", link(request), link(reply));
-        rows.push([format!("`{}`", method.name()), types, role.to_owned(), at.comment()]);
+        let in_project = match rule.in_project {
+            Some(RequiredAccess::Role(role)) => role.label(),
+            Some(_) => role,
+            None => "closed",
+        };
+        let dry_run = if rule.has_dry_run { "yes" } else { "" };
+        let name = format!("`{}`", method.name());
+        rows.push([name, types, role.to_owned(), in_project.to_owned(), dry_run.to_owned(), at.comment()]);
         wanted.extend([request, reply].map(str::to_owned));
     }
     if rows.is_empty() {
         return None;
     }
-    let mut section = place.heading(service.name()) + &table(["method", "request → reply", "role", "notes"], rows);
+    let mut section = place.heading(service.name()) + &table(["method", "request → reply", "role", "in a project", "dry run", "notes"], rows);
     section += &format!("\nDefined in `{}`.", place.file.name());
     if !internal.is_empty() {
         section += &format!(" Internal methods: {}.", internal.join(", "));

@@ -7,9 +7,14 @@ use super::{
     model::{Entity, PolicyId, Project, Volume},
 };
 
-/// What a caller sees: one project, or with an empty name the whole cluster.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Scope(pub String);
+/// What a caller sees.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Scope {
+    /// Everything.
+    Cluster,
+    /// The objects of the project with this name.
+    Project(String),
+}
 
 /// What a project has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,19 +30,27 @@ pub struct ProjectUsage {
 impl Scope {
     /// Whether the caller is confined to a project.
     pub const fn is_project(&self) -> bool {
-        !self.0.is_empty()
+        matches!(self, Self::Project(_))
+    }
+
+    /// Returns the project as commands and rows name it: empty for the whole cluster.
+    pub fn project(&self) -> &str {
+        match self {
+            Self::Cluster => "",
+            Self::Project(name) => name,
+        }
     }
 
     /// Whether the caller sees what belongs to `project`, which is empty for an object without one.
     pub fn sees(&self, project: &str) -> bool {
-        !self.is_project() || self.0 == project
+        !self.is_project() || self.project() == project
     }
 
     /// Whether the caller sees an object. A project sees the domains, and the pools that it may use.
     pub fn sees_entity(&self, state: &State, entity: Entity) -> bool {
         match entity.kind {
             EntityKind::Domain => true,
-            EntityKind::Pool => u32::try_from(entity.id).is_ok_and(|id| state.projects().may_use(&self.0, PoolId(id))),
+            EntityKind::Pool => u32::try_from(entity.id).is_ok_and(|id| state.projects().may_use(self.project(), PoolId(id))),
             _ => self.sees(state.projects().owner_of(entity)),
         }
     }
@@ -57,9 +70,9 @@ impl Scope {
         if !self.is_project() {
             return state.user_volumes().collect();
         }
-        let tags = [Tag::VolumeOf, Tag::ProjectSnapshot].map(|tag| tag(Checksum::of(&self.0)));
+        let tags = [Tag::VolumeOf, Tag::ProjectSnapshot].map(|tag| tag(Checksum::of(self.project())));
         let tagged = tags.into_iter().flat_map(|tag| state.volumes.tagged(tag));
-        let mut volumes: Vec<_> = tagged.filter(|volume| volume.project == self.0).collect();
+        let mut volumes: Vec<_> = tagged.filter(|volume| volume.project == self.project()).collect();
         volumes.sort_by_key(|volume| volume.id);
         volumes
     }

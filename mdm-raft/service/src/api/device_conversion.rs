@@ -23,30 +23,45 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use super::{Api, error};
+use super::{Call, Mdm, error};
 use crate::liveness::MetadataReports;
 
 /// A server's reason against a conversion is truncated to this many characters.
 const MAX_OBSTACLE_CHARS: usize = 256;
 
-impl Api {
-    pub(super) async fn order_conversion(&self, request: Option<RequestId>, id: DeviceId) -> Result<(), Status> {
-        self.await_leader().await?;
-        let (_, needs_order) = self.read(false, |state| self.check_conversion(state, id)).await?;
+/// What servers report about their devices' metadata and disks, and what follows from it.
+#[derive(Clone)]
+pub(crate) struct Devices {
+    pub(super) mdm: Mdm,
+}
+
+impl Devices {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+
+    pub(super) async fn order_conversion(
+        &self,
+        call: &Call,
+        request: Option<RequestId>,
+        id: DeviceId,
+    ) -> Result<(), Status> {
+        self.mdm.await_leader().await?;
+        let (_, needs_order) = call.read(false, |state| self.check_conversion(state, id)).await?;
         if !needs_order? {
             return Ok(());
         }
         // This is refused while an MDM is too old for attributes. The order itself would then be dropped silently.
-        self.propose(None, Body::AdoptFormat(proto::AdoptFormat {})).await?;
+        call.propose(None, Body::AdoptFormat(proto::AdoptFormat {})).await?;
         let attributes = Some(Attributes { convert: Some(true), ..Attributes::default() });
         let order = proto::SetAttributes { kind: EntityKind::Device.into(), name: id.to_string(), attributes };
-        self.propose_once(request, Body::SetAttributes(order)).await.map(drop)
+        call.propose_once(request, Body::SetAttributes(order)).await.map(drop)
     }
 
     /// Keeps the reports of a heartbeat, and returns the devices that the server must convert.
     pub(super) fn record_metadata(&self, sds: SdsId, reported: MetadataReports) -> Vec<u32> {
-        self.read_local(|state| {
-            let mut reports = self.liveness().metadata();
+        self.mdm.read_local(|state| {
+            let mut reports = self.mdm.liveness().metadata();
             let mut orders = Vec::new();
             for (id, metadata) in reported {
                 if state.device(id).is_some_and(|device| device.sds == sds) {
@@ -67,12 +82,12 @@ impl Api {
             obstacle: "its server runs an older release; upgrade it first".to_owned(),
             ..DeviceMetadata::default()
         };
-        self.liveness().metadata().get(&id).map(|reported| reported.clone().unwrap_or_else(too_old))
+        self.mdm.liveness().metadata().get(&id).map(|reported| reported.clone().unwrap_or_else(too_old))
     }
 
     /// Only a notice, because the operator may keep the old layout for a downgrade.
     pub(super) fn conversion_finding(&self, state: &State) -> Option<Finding> {
-        let reports = self.liveness().metadata();
+        let reports = self.mdm.liveness().metadata();
         let depends = |device: &&Device| is_in_data_dir(reports.get(&device.id).and_then(Option::as_ref));
         let cause = match state.all_devices().filter(depends).count() {
             0 => return None,
@@ -93,7 +108,7 @@ impl Api {
     }
 
     /// Refuses a coded pool that would take an unassigned device with the old layout. A retry passes.
-    pub(super) async fn check_layouts_for_new_pool(&self, name: &str, domain: &str) -> Result<(), Status> {
+    pub(super) async fn check_layouts_for_new_pool(&self, call: &Call, name: &str, domain: &str) -> Result<(), Status> {
         let check = |state: &State| {
             let domain = match domain {
                 "" => state.all_domains().next().filter(|_| state.all_domains().len() == 1)?,
@@ -102,21 +117,21 @@ impl Api {
             let joins = |it: &Device| it.pool.is_none() && state.sds(it.sds).is_some_and(|sds| sds.domain == domain.id);
             self.old_layouts(state, joins).filter(|_| state.pool_by_name(name).is_none())
         };
-        self.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
+        call.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
     }
 
     /// Refuses to assign a device with the old layout to a coded pool. A retry passes.
-    pub(super) async fn check_layout_for_pool(&self, id: DeviceId, name: &str) -> Result<(), Status> {
+    pub(super) async fn check_layout_for_pool(&self, call: &Call, id: DeviceId, name: &str) -> Result<(), Status> {
         let check = |state: &State| {
             let pool = state.pool_by_name(&state.resolve(EntityKind::Pool, name)).filter(|it| it.erasure.is_some())?;
             self.old_layouts(state, |device| device.id == id && device.pool != Some(pool.id))
         };
-        self.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
+        call.read(false, check).await?.1.map_or(Ok(()), |found| Err(layout_refusal(name, found)))
     }
 
     /// Returns the cause and the remedy if devices that match `which` are known to have the old layout.
     fn old_layouts(&self, state: &State, which: impl Fn(&Device) -> bool) -> Option<(String, String)> {
-        let reports = self.liveness().metadata();
+        let reports = self.mdm.liveness().metadata();
         let is_old = |it: &&Device| which(it) && is_in_data_dir(reports.get(&it.id).and_then(Option::as_ref));
         let ids: Vec<String> = state.all_devices().filter(is_old).map(|device| device.id.to_string()).collect();
         let first = ids.first()?;

@@ -1,12 +1,12 @@
 //! Dry runs (`pflex_proto::dry_run_path_prefix`): a request takes its real path, with the caller's real role, up to its
 //! first change.
 //!
-//! There [`Api::propose`] applies the command to a scratch copy of the state instead of appending it to the log. The
+//! There [`Call::propose`] applies the command to a scratch copy of the state instead of appending it to the log. The
 //! handler then gets an error in either case, the real refusal or [`passed`], so nothing that would follow the change
 //! runs.
 //!
-//! **Invariant:** a method in [`METHODS`] changes things only through `Api::propose` or after [`stop_if_dry_run`], and
-//! in the task of its request, because the mark of a dry run is local to that task.
+//! **Invariant:** a method whose rule has `dry_run` changes things only through its `Call`'s `propose`, or after
+//! [`Call::stop_if_dry_run`]. Other methods, such as a transfer of leadership, would really happen.
 
 use std::{
     convert::Infallible,
@@ -16,10 +16,11 @@ use std::{
 
 use pflex_common::clock::wall_ms;
 use pflex_mdm_core::{
-    command::{Answer, Body, Command, proto::CutPurpose},
+    command::{Answer, Body, Command},
     state::State,
 };
 use pflex_proto::{
+    auth::rules::Rule,
     dry_run_path_prefix::PREFIX,
     grpc_error_status::{self, Reason},
     ids::Revision,
@@ -36,78 +37,26 @@ use tonic::{
 };
 use tonic_prost::ProstEncoder;
 
-use super::{Api, auth::access_control::Caller, error};
-
-/// The methods that have a dry run. Others, such as a transfer of leadership, act without a command and would really
-/// happen.
-const METHODS: &[&str] = &[
-    "Admin/DeleteDomain",
-    "Admin/DeletePool",
-    "Admin/DeleteSdc",
-    "Admin/DeleteSds",
-    "Admin/DeleteVolume",
-    "Admin/ResizeVolume",
-    "Admin/SetCopies",
-    "Backups/Delete",
-    "Backups/RemoveSchedule",
-    "Backups/RemoveTarget",
-    "Cluster/AcknowledgeLoss",
-    "Cluster/AddNode",
-    "Cluster/EndRecovery",
-    "Cluster/RemoveConsole",
-    "Cluster/RemoveNode",
-    "Cluster/ReplaceNode",
-    "Hosts/DisableGateway",
-    "Joining/DeleteToken",
-    "Joining/DropAuthority",
-    "Projects/Delete",
-    "Recovery/ConfirmOff",
-    "Recovery/FreezePg",
-    "Recovery/ResetDevice",
-    "Relocation/MoveVolume",
-    "Replications/Delete",
-    "Replications/Demote",
-    "Replications/Failover",
-    "Replications/RemovePeer",
-    "Snapshots/ChangeSchedule",
-    "Snapshots/Delete",
-    "Snapshots/DeleteSchedule",
-    "Snapshots/Restore",
-    "Snapshots/SetSchedule",
-    "Snapshots/Shrink",
-    "Snapshots/Undelete",
-    "Topology/ConvertDevice",
-    "Topology/DeleteFaultSet",
-    "Topology/DiscardDevice",
-    "Topology/Drain",
-    "Topology/KeepReplicas",
-    "Topology/Rebalance",
-    "Topology/RemoveDevice",
-    "Users/DeleteKey",
-    "Users/DeleteUser",
-    "Users/SetAccess",
-    "VolumeKeys/Rewrap",
-];
+use super::{Call, error};
 
 /// The gRPC metadata key that marks the internal error by which [`passed`] ends a successful dry run. It never leaves
 /// this process.
 const PASSED: &str = "pflex-dry-run-passed";
 
-tokio::task_local! {
-    /// Set while a dry run is served. The lock allows one scratch copy of the state at a time.
-    static SCRATCH: Arc<Mutex<()>>;
-}
+/// Marks a request as a dry run. The lock allows one scratch copy of the state at a time.
+#[derive(Clone, Default)]
+pub(super) struct DryRun(Arc<Mutex<()>>);
 
 /// The gRPC service that runs a request as a dry run, through the same handler as the real request.
 #[derive(Clone)]
 pub(super) struct DryRuns {
     routes: Routes,
-    scratch: Arc<Mutex<()>>,
+    mark: DryRun,
 }
 
 impl DryRuns {
     pub(super) fn new(routes: Routes) -> Self {
-        Self { routes, scratch: Arc::default() }
+        Self { routes, mark: DryRun::default() }
     }
 }
 
@@ -132,41 +81,46 @@ impl Service<http::Request<HttpBody>> for DryRuns {
             .into_http())));
         };
         *request.uri_mut() = real;
+        request.extensions_mut().insert(self.mark.clone());
         let mut routes = self.routes.clone();
-        Box::pin(SCRATCH.scope(Arc::clone(&self.scratch), async move {
+        Box::pin(async move {
             let answer = routes.call(request).await?;
             Ok(if answer.headers().contains_key(PASSED) { empty_reply() } else { answer })
-        }))
+        })
     }
 }
 
-/// Whether the running request is a dry run.
-pub(super) fn is_active() -> bool {
-    SCRATCH.try_with(|_| ()).is_ok()
+/// Whether `status` ends a dry run that has succeeded so far.
+pub(super) fn has_passed(status: &Status) -> bool {
+    status.metadata().contains_key(PASSED)
 }
 
-/// Ends a dry run successfully; does nothing in a real request. Call it before a change that is not a Raft command.
-pub(super) fn stop_if_dry_run() -> Result<(), Status> {
-    if is_active() { Err(passed()) } else { Ok(()) }
-}
+impl Call {
+    pub(in crate::api) const fn is_dry_run(&self) -> bool {
+        self.dry_run.is_some()
+    }
 
-impl Api {
+    /// Ends a dry run successfully; does nothing in a real request. Call it before a change that is not a Raft command.
+    pub(in crate::api) fn stop_if_dry_run(&self) -> Result<(), Status> {
+        if self.is_dry_run() { Err(passed()) } else { Ok(()) }
+    }
+
     /// Ends a dry run with the outcome that `body` would have; does nothing in a real request.
     pub(super) async fn stop_dry_run_at(&self, body: &Body) -> Result<(), Status> {
-        let Ok(scratch) = SCRATCH.try_with(Arc::clone) else { return Ok(()) };
+        let Some(DryRun(scratch)) = self.dry_run.clone() else { return Ok(()) };
         let one_copy = scratch.lock_owned().await;
-        self.read(false, |_| ()).await?;
-        let bodies: Vec<Body> = self.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
-        let api = self.clone();
-        let project = Caller::project();
+        self.inspect(false, |_| ()).await?;
+        let bodies: Vec<Body> = self.mdm.unrecorded_layer_support(body).into_iter().chain([body.clone()]).collect();
+        let mdm = self.mdm.clone();
+        let project = self.project().to_owned();
         // A command that changes many rows takes too long for an async worker thread.
         let applied = tokio::task::spawn_blocking(move || {
             let _one_copy = one_copy;
-            let mut state = api.read_local(State::clone);
+            let mut state = mdm.read_local(State::clone);
             bodies.into_iter().fold(None, |_, body| {
                 let revision = Revision(state.revision().get() + 1);
                 state
-                    .apply(revision, api.log_time(), &Command::internal(wall_ms(), body).in_project(project.clone()))
+                    .apply(revision, mdm.log_time(), &Command::internal(wall_ms(), body).in_project(project.clone()))
                     .outcome
                     .result
             })
@@ -175,21 +129,13 @@ impl Api {
         if let Some(Answer::Error(refusal)) = answer {
             return Err(error::from_rejection(&refusal));
         }
-        // Only the servers know whether a shrink would cut off data, so the dry run must ask them.
-        if let Body::BeginCut(begin) = body
-            && begin.purpose() == CutPurpose::Shrink
-            && let Some(options) = begin.options.as_ref().filter(|options| !options.discard_data)
-            && let Some(target) = begin.targets.first()
-        {
-            self.refuse_data_beyond(&target.volume, options.size_bytes).await?;
-        }
         Err(passed())
     }
 }
 
 fn real_path(path: &str) -> Option<http::Uri> {
     let real = path.strip_prefix(PREFIX)?;
-    METHODS.contains(&real.strip_prefix("/pflex.v1.")?).then(|| real.parse().ok())?
+    Rule::of(real).has_dry_run.then(|| real.parse().ok())?
 }
 
 /// Returns the internal error that stops the handler of a successful dry run before it changes anything.
@@ -213,9 +159,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_listed_methods_have_a_dry_run() {
+    fn only_declared_methods_have_a_dry_run() {
         assert_eq!(real_path("/dry-run/pflex.v1.Admin/DeleteVolume").unwrap(), "/pflex.v1.Admin/DeleteVolume");
         assert_eq!(real_path("/dry-run/pflex.v1.Cluster/TransferLeader"), None);
-        assert!(METHODS.iter().all(|method| pflex_proto::auth::roles::METHODS.contains(method)));
     }
 }

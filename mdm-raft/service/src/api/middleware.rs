@@ -10,8 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::TryFutureExt as _;
 use pflex_common::net::Peer;
-use pflex_proto::grpc_error_status::{self, Reason};
+use pflex_proto::grpc_error_status::{self, PARTIAL, Reason};
 use tonic::{
     Code, Status,
     body::Body,
@@ -20,8 +21,9 @@ use tonic::{
 };
 
 use super::{
-    Api,
-    auth::{access_control::Caller, stream_expiry::end_on_expiry},
+    Call,
+    auth::{access_control::Admission, caller::Caller, stream_expiry::end_on_expiry},
+    dry_run::DryRun,
 };
 
 /// The request timeout. Longer than the slowest request, a Raft snapshot of the largest cluster. Streams respond at
@@ -29,24 +31,7 @@ use super::{
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 const TIMEOUT_HEADER: &str = "grpc-timeout";
 
-tokio::task_local! {
-    /// The deadline of the current request, if the caller set one.
-    static DEADLINE: Option<Instant>;
-}
-
-/// Fails if the current request's deadline has passed. Call it immediately before proposing a command.
-pub(super) fn check_deadline() -> Result<(), Status> {
-    // The leader's own Raft proposals belong to no API request, so they have no request deadline.
-    match DEADLINE.try_with(|deadline| *deadline).ok().flatten() {
-        Some(deadline) if Instant::now() >= deadline => {
-            let what = "the request's deadline expired before it was processed; nothing was changed";
-            Err(grpc_error_status::status(Reason::DeadlinePassed, what))
-        }
-        Some(_) | None => Ok(()),
-    }
-}
-
-impl Api {
+impl Admission {
     /// Checks the caller's cluster and rights, and protects its connection from eviction.
     pub(super) fn admit_request(
         &self,
@@ -58,7 +43,7 @@ impl Api {
         let caller = self.admit(path, headers, extensions)?;
         if let Some(peer) = extensions.get::<Peer>().filter(|_| caller.role().is_some()) {
             // A connection beyond its caller's share stays evictable.
-            peer.mark_authenticated_with(|| self.shares().connections.take(caller.holder().as_ref()).ok());
+            peer.mark_authenticated_with(|| self.mdm.shares().connections.take(caller.holder().as_ref()).ok());
         }
         Ok(caller)
     }
@@ -66,11 +51,14 @@ impl Api {
 
 /// Wraps a service with authentication and deadlines.
 #[derive(Clone)]
-pub(super) struct RequestMiddleware<S>(S, Api);
+pub(super) struct RequestMiddleware<S> {
+    service: S,
+    admission: Admission,
+}
 
 impl<S> RequestMiddleware<S> {
-    pub(super) const fn new(service: S, api: Api) -> Self {
-        Self(service, api)
+    pub(super) const fn new(service: S, admission: Admission) -> Self {
+        Self { service, admission }
     }
 }
 
@@ -88,23 +76,29 @@ where
     type Future = BoxFuture<Self::Response, Self::Error>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.0.poll_ready(context)
+        self.service.poll_ready(context)
     }
 
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
-        let caller = match self.1.admit_request(request.uri().path(), request.headers(), request.extensions()) {
+    fn call(&mut self, mut request: http::Request<B>) -> Self::Future {
+        let caller = match self.admission.admit_request(request.uri().path(), request.headers(), request.extensions()) {
             Ok(caller) => caller,
             Err(refusal) => return Box::pin(std::future::ready(Ok(refusal.into_http()))),
         };
         let given = request.headers().get(TIMEOUT_HEADER).and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
         let deadline = given.and_then(|timeout| Instant::now().checked_add(timeout));
         let credential = caller.credential();
-        let api = self.1.clone();
-        let answer = caller.scope(DEADLINE.scope(deadline, self.0.call(request)));
+        let partial = http::HeaderValue::try_from(caller.project()).ok().filter(|project| !project.is_empty());
+        let mdm = self.admission.mdm.clone();
+        let dry_run = request.extensions_mut().remove::<DryRun>();
+        request.extensions_mut().insert(Call::new(&mdm, caller, deadline, dry_run));
+        let answer = self.service.call(request).map_ok(|mut answer| {
+            answer.headers_mut().extend(partial.map(|project| (http::HeaderName::from_static(PARTIAL), project)));
+            answer
+        });
         Box::pin(async move {
             match tokio::time::timeout(REQUEST_TIMEOUT, answer).await {
                 Ok(answer) => answer.map(remap_decode_error).map(|answer| match credential {
-                    Some(credential) => answer.map(|answer| end_on_expiry(answer, api, credential)),
+                    Some(credential) => answer.map(|answer| end_on_expiry(answer, mdm, credential)),
                     None => answer,
                 }),
                 Err(_) => {
@@ -165,16 +159,5 @@ mod tests {
         for bad in ["", "S", "1", "-1S", "999999999S", "1x", "é"] {
             assert_eq!(parse_grpc_timeout(bad), None, "{bad}");
         }
-    }
-
-    #[tokio::test]
-    async fn only_a_passed_deadline_refuses() {
-        assert!(check_deadline().is_ok(), "there is no deadline outside a request");
-        DEADLINE.scope(None, async { assert!(check_deadline().is_ok()) }).await;
-        let later = Instant::now() + Duration::from_secs(60);
-        DEADLINE.scope(Some(later), async { assert!(check_deadline().is_ok()) }).await;
-        let refused = DEADLINE.scope(Some(Instant::now()), async { check_deadline() }).await.unwrap_err();
-        assert_eq!(grpc_error_status::reason(&refused), Some(Reason::DeadlinePassed));
-        assert_eq!(refused.code(), tonic::Code::DeadlineExceeded);
     }
 }

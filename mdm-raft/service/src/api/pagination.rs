@@ -7,25 +7,38 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
-use pflex_proto::pb::{self, admin_server::Admin, lists_server::Lists, work_server::Work};
+use pflex_proto::pb::{self, admin_server::Admin as _, lists_server::Lists, work_server::Work as _};
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::Api;
+use super::{admin::AdminService, work::WorkService};
 
 /// A page ends with the row that reaches this size, which keeps it far below the clients' 4 MiB message limit.
 const PAGE_BYTES: usize = 1 << 20;
 
+/// Serves `Lists`.
+#[derive(Clone)]
+pub(crate) struct ListsService {
+    admin: AdminService,
+    work: WorkService,
+}
+
+impl ListsService {
+    pub(in crate::api) fn new(admin: &AdminService, work: &WorkService) -> Self {
+        Self { admin: admin.clone(), work: work.clone() }
+    }
+}
+
 /// Implements each streaming list by paging the reply of its unary method. The streaming method is named after the
 /// reply's field.
 macro_rules! lists {
-    ($($rows:ident: $stream:ident = $service:ident::$whole:ident($request:ident) -> $reply:ident;)*) => {
+    ($($rows:ident: $stream:ident = $service:ident.$whole:ident($request:ident) -> $reply:ident;)*) => {
         #[tonic::async_trait]
-        impl Lists for Api {$(
+        impl Lists for ListsService {$(
             type $stream = BoxStream<'static, Result<pb::$reply, Status>>;
 
             async fn $rows(&self, request: Request<pb::$request>) -> Result<Response<Self::$stream>, Status> {
-                let whole = $service::$whole(self, request).await?.into_inner();
+                let whole = self.$service.$whole(request).await?.into_inner();
                 Ok(Response::new(stream::iter(pages(whole.$rows)).map(|$rows| Ok(pb::$reply { $rows })).boxed()))
             }
         )*}
@@ -33,13 +46,13 @@ macro_rules! lists {
 }
 
 lists! {
-    pools: PoolsStream = Admin::list_pools(ListRequest) -> ListPoolsReply;
-    sds: SdsStream = Admin::list_sds(ListRequest) -> ListSdsReply;
-    sdcs: SdcsStream = Admin::list_sdcs(ListRequest) -> ListSdcsReply;
-    volumes: VolumesStream = Admin::list_volumes(ListRequest) -> ListVolumesReply;
-    pgs: PgsStream = Admin::list_pgs(ListPgsRequest) -> ListPgsReply;
-    rebuilds: RebuildsStream = Work::list_rebuilds(ListRebuildsRequest) -> ListRebuildsReply;
-    snapshots: SnapshotsStream = Work::list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
+    pools: PoolsStream = admin.list_pools(ListRequest) -> ListPoolsReply;
+    sds: SdsStream = admin.list_sds(ListRequest) -> ListSdsReply;
+    sdcs: SdcsStream = admin.list_sdcs(ListRequest) -> ListSdcsReply;
+    volumes: VolumesStream = admin.list_volumes(ListRequest) -> ListVolumesReply;
+    pgs: PgsStream = admin.list_pgs(ListPgsRequest) -> ListPgsReply;
+    rebuilds: RebuildsStream = work.list_rebuilds(ListRebuildsRequest) -> ListRebuildsReply;
+    snapshots: SnapshotsStream = work.list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
 }
 
 fn pages<Row: Message>(rows: Vec<Row>) -> impl Iterator<Item = Vec<Row>> {

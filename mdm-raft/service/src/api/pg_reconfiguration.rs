@@ -11,17 +11,25 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
+use super::{Call, Mdm, convert, error, health::links::Links};
+
+/// Serves `Placement`.
+#[derive(Clone)]
+pub(crate) struct PlacementService {
+    mdm: Mdm,
+    links: Links,
+}
 
 #[tonic::async_trait]
-impl Placement for Api {
+impl Placement for PlacementService {
     async fn reconfigure(&self, request: Request<ReconfigureRequest>) -> Result<Response<ReconfigureReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
+        call.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let ids: Vec<PgId> = request.proposals.iter().map(|it| (&it.pg.unwrap_or_default()).into()).collect();
         let deferred = self.deferred_evictions(&request);
         if !deferred.is_empty() && deferred.iter().all(|is_deferred| *is_deferred) {
-            let revision = self.read_local(|state| state.revision().get());
+            let revision = self.mdm.read_local(|state| state.revision().get());
             let results = ids.into_iter().map(|id| self.deferral(id)).collect();
             return Ok(Response::new(ReconfigureReply { revision, results }));
         }
@@ -51,7 +59,7 @@ impl Placement for Api {
             process_id: request.process_id,
             proposals,
         });
-        let (revision, answer) = self.propose(request.request, body).await?;
+        let (revision, answer) = call.propose(request.request, body).await?;
         let Answer::Reconfigured(reconfigured) = answer else { return Err(error::unexpected_result()) };
         let mut decided = reconfigured.results.into_iter().map(|result| PgProposalResult {
             accepted: result.accepted,
@@ -65,22 +73,26 @@ impl Placement for Api {
     }
 }
 
-impl Api {
+impl PlacementService {
+    pub(in crate::api) fn new(mdm: &Mdm, links: &Links) -> Self {
+        Self { mdm: mdm.clone(), links: links.clone() }
+    }
+
     /// Returns for each proposal whether it evicts a replica or a holder that does not answer, before it is known which
     /// side of their link is cut off (safety rule S40).
     fn deferred_evictions(&self, request: &ReconfigureRequest) -> Vec<bool> {
         let proposer = SdsId(request.sds_id);
         let is_registered =
-            |process: &ProcessId| self.read_local(|it| it.sds(proposer).is_some_and(|it| it.runs(*process)));
+            |process: &ProcessId| self.mdm.read_local(|it| it.sds(proposer).is_some_and(|it| it.runs(*process)));
         let process = ProcessId::from_slice(&request.process_id).ok().filter(is_registered);
-        let Some(process) = process.filter(|_| self.require_leader().is_ok()) else {
+        let Some(process) = process.filter(|_| self.mdm.require_leader().is_ok()) else {
             return vec![false; request.proposals.len()];
         };
         if !request.links.is_empty() {
-            self.record_links(Node::Server(proposer), process, &request.links);
+            self.links.record_links(Node::Server(proposer), process, &request.links);
         }
-        self.read_local(|state| {
-            let (mut arbiter, now) = self.liveness().links();
+        self.mdm.read_local(|state| {
+            let (mut arbiter, now) = self.mdm.liveness().links();
             let mut verdicts = BTreeMap::new();
             let is_deferred = |proposal: &pb::PgProposal| {
                 let pg = proposal.pg.as_ref().and_then(|id| state.pg(id.into()));
@@ -97,7 +109,7 @@ impl Api {
     /// Returns a rejection, after which the primary proposes again.
     fn deferral(&self, id: PgId) -> PgProposalResult {
         let why = "the leader is finding out which server is cut off".to_owned();
-        let current = self.read_local(|state| state.pg(id).map(convert::pg));
+        let current = self.mdm.read_local(|state| state.pg(id).map(convert::pg));
         PgProposalResult { accepted: false, why, current, made: None }
     }
 
@@ -105,6 +117,6 @@ impl Api {
     /// replaced it.
     fn pg_if_current(&self, config: &proto::PgConfig) -> Option<pb::Pg> {
         let id = PgId { pool: PoolId(config.pool_id), index: PgIndex(config.index) };
-        self.read_local(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == config.epoch).map(convert::pg))
+        self.mdm.read_local(|state| state.pg(id).filter(|pg| pg.config.epoch.get() == config.epoch).map(convert::pg))
     }
 }

@@ -30,7 +30,7 @@ use tonic::{
 };
 use tower::ServiceExt as _;
 
-use super::Api;
+use super::{Mdm, auth::access_control::Admission};
 
 /// A follower that has not heard from the leader for this long relays nothing, so that the caller tries another.
 const MAX_SILENCE: Duration = Duration::from_millis(500);
@@ -42,21 +42,22 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(crate) struct Relay {
     routes: Routes,
-    api: Api,
+    mdm: Mdm,
+    admission: Admission,
     /// The channel to the last leader, and its Raft address.
     channel: Arc<Mutex<Option<(MdmId, String, Channel)>>>,
 }
 
 impl Relay {
-    pub(crate) fn new(routes: Routes, api: Api) -> Self {
-        Self { routes, api, channel: Arc::default() }
+    pub(crate) fn new(routes: Routes, mdm: Mdm, admission: Admission) -> Self {
+        Self { routes, mdm, admission, channel: Arc::default() }
     }
 
     /// Returns the leader, if the caller cannot reach it and this MDM can.
     fn leader_for(&self, request: &http::Request<Body>) -> Option<LeaderInfo> {
         let mut unreachable = request.headers().get(UNREACHABLE)?.to_str().ok()?.split(',');
-        let group = self.api.group();
-        let view = self.api.group().leader().get();
+        let group = self.mdm.group();
+        let view = self.mdm.group().leader().get();
         // While TLS is being introduced, a secret that arrived encrypted would go on in plain text.
         let may_expose = group.tls().mode().is_some_and(|mode| mode < TlsMode::Use);
         let can_relay = !view.is_leader && !may_expose && group.since_quorum_contact() < MAX_SILENCE;
@@ -65,9 +66,9 @@ impl Relay {
     }
 
     async fn forward(self, leader: MdmId, mut request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
-        self.api.admit_request(real_path(&request), request.headers(), request.extensions())?;
+        self.admission.admit_request(real_path(&request), request.headers(), request.extensions())?;
         let caller = request.extensions().get::<Peer>().and_then(|peer| peer.describe()?.try_into().ok());
-        let (caller, channel) = caller.zip(self.channel_to(leader)).ok_or_else(|| self.api.not_leader())?;
+        let (caller, channel) = caller.zip(self.channel_to(leader)).ok_or_else(|| self.mdm.not_leader())?;
         request.extensions_mut().clear();
         request.headers_mut().remove(UNREACHABLE);
         request.headers_mut().insert(RELAYED_FOR, caller);
@@ -78,7 +79,7 @@ impl Relay {
     }
 
     fn channel_to(&self, leader: MdmId) -> Option<Channel> {
-        let address = self.api.group().status().members.remove(&leader)?.raft_address;
+        let address = self.mdm.group().status().members.remove(&leader)?.raft_address;
         let mut known = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((.., channel)) = known.as_ref().filter(|(id, at, _)| (*id, at) == (leader, &address)) {
             return Some(channel.clone());
@@ -87,7 +88,7 @@ impl Relay {
         let settings = endpoint.http().ok()?.connect_timeout(MAX_SILENCE);
         let settings = settings.http2_keep_alive_interval(KEEPALIVE_INTERVAL).keep_alive_timeout(KEEPALIVE_TIMEOUT);
         let expected = ExpectedPeer::exactly(ProcessRole::Mdm, leader.get());
-        let channel = connect_lazy(&settings, &endpoint, expected, self.api.group().tls());
+        let channel = connect_lazy(&settings, &endpoint, expected, self.mdm.group().tls());
         *known = Some((leader, address, channel.clone()));
         Some(channel)
     }
@@ -115,11 +116,11 @@ fn real_path(request: &http::Request<Body>) -> &str {
 }
 
 /// Serves the calls that other MDMs relay, until this one shuts down.
-pub(crate) async fn serve_relayed(api: Api, routes: Routes) {
-    let Some(mut calls) = api.group().take_relayed_calls() else { return };
-    while let Some(Some((mut request, mut reply))) = api.shutdown().run_until_cancelled(calls.recv()).await {
+pub(crate) async fn serve_relayed(mdm: Mdm, routes: Routes) {
+    let Some(mut calls) = mdm.group().take_relayed_calls() else { return };
+    while let Some(Some((mut request, mut reply))) = mdm.shutdown().run_until_cancelled(calls.recv()).await {
         let claimed = request.headers().get(RELAYED_FOR).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let is_member = |id| api.group().status().members.contains_key(&MdmId(id));
+        let is_member = |id| mdm.group().status().members.contains_key(&MdmId(id));
         let Some(caller) = request.extensions().get::<Peer>().map(|relay| relay.relayed_caller(claimed, is_member))
         else {
             continue;

@@ -18,21 +18,39 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, cluster::content_checks, convert, error, volume::differences};
+use super::{
+    Call, Mdm, cluster::content_checks::ContentChecks, convert, device_conversion::Devices, error, volume::differences,
+};
+
+/// Serves `Topology`.
+#[derive(Clone)]
+pub(crate) struct TopologyService {
+    mdm: Mdm,
+    devices: Devices,
+    content_checks: ContentChecks,
+}
+
+impl TopologyService {
+    pub(in crate::api) fn new(mdm: &Mdm, devices: &Devices, content_checks: &ContentChecks) -> Self {
+        Self { mdm: mdm.clone(), devices: devices.clone(), content_checks: content_checks.clone() }
+    }
+}
 
 #[tonic::async_trait]
-impl Topology for Api {
+impl Topology for TopologyService {
     async fn create_fault_set(&self, request: Request<pb::CreateFaultSetRequest>) -> Reply<pb::FaultSetRow> {
+        let call = &Call::of(&request)?;
         let pb::CreateFaultSetRequest { request, name, domain, if_not_exists } = request.into_inner();
         let body = Body::CreateFaultSet(proto::CreateFaultSet { name: name.clone(), domain, if_not_exists });
-        let id = self.create(request, body).await? as u32;
-        let row = self.read_local(|state| state.fault_set(FaultSetId(id)).map(|set| fault_set_row(state, set)));
+        let id = call.create(request, body).await? as u32;
+        let row = self.mdm.read_local(|state| state.fault_set(FaultSetId(id)).map(|set| fault_set_row(state, set)));
         Ok(Response::new(row.unwrap_or_else(|| pb::FaultSetRow { id, name, ..pb::FaultSetRow::default() })))
     }
 
     async fn list_fault_sets(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListFaultSetsReply> {
+        let call = &Call::of(&request)?;
         let pb::ListRequest { stale, name, .. } = request.into_inner();
-        let (_, rows) = self
+        let (_, rows) = call
             .read(stale, |state| {
                 match (name.as_str(), state.fault_set_by_name(&state.resolve(pb::EntityKind::FaultSet, &name))) {
                     ("", _) => Ok(state.all_fault_sets().map(|set| fault_set_row(state, set)).collect()),
@@ -45,10 +63,12 @@ impl Topology for Api {
     }
 
     async fn delete_fault_set(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
-        self.delete(request.into_inner(), proto::Object::FaultSet).await
+        let call = &Call::of(&request)?;
+        call.delete(request.into_inner(), proto::Object::FaultSet).await
     }
 
     async fn rename(&self, request: Request<pb::RenameObjectRequest>) -> Reply<pb::RenameObjectReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
         let kind = match request.kind() {
             pb::RenameKind::Domain => proto::Object::Domain,
@@ -59,35 +79,39 @@ impl Topology for Api {
             pb::RenameKind::Unspecified => proto::Object::Unspecified,
         };
         let body = Body::Rename(proto::Rename { kind: kind.into(), name: request.name, new_name: request.new_name });
-        self.propose_once(request.request, body).await?;
+        call.propose_once(request.request, body).await?;
         Ok(Response::new(pb::RenameObjectReply {}))
     }
 
     async fn assign_device(&self, request: Request<pb::AssignDeviceRequest>) -> Reply<pb::Device> {
+        let call = &Call::of(&request)?;
         let pb::AssignDeviceRequest { request, device_id, pool, if_not_exists } = request.into_inner();
-        self.check_layout_for_pool(DeviceId(device_id), &pool).await?;
+        self.devices.check_layout_for_pool(call, DeviceId(device_id), &pool).await?;
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
-        self.propose_once(request, body).await?;
-        let row = self.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
+        call.propose_once(request, body).await?;
+        let row = self.mdm.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
         Ok(Response::new(row.unwrap_or(pb::Device { id: device_id, ..pb::Device::default() })))
     }
 
     async fn remove_device(&self, request: Request<pb::RemoveDeviceRequest>) -> Reply<pb::RemoveDeviceReply> {
+        let call = &Call::of(&request)?;
         let pb::RemoveDeviceRequest { request, device_id } = request.into_inner();
-        self.propose_once(request, Body::RemoveDevice(proto::RemoveDevice { device_id })).await?;
+        call.propose_once(request, Body::RemoveDevice(proto::RemoveDevice { device_id })).await?;
         Ok(Response::new(pb::RemoveDeviceReply {}))
     }
 
     async fn discard_device(&self, request: Request<pb::RemoveDeviceRequest>) -> Reply<pb::RemoveDeviceReply> {
+        let call = &Call::of(&request)?;
         let pb::RemoveDeviceRequest { request, device_id } = request.into_inner();
-        self.propose_once(request, Body::DiscardDevice(proto::DiscardDevice { device_id })).await?;
+        call.propose_once(request, Body::DiscardDevice(proto::DiscardDevice { device_id })).await?;
         Ok(Response::new(pb::RemoveDeviceReply {}))
     }
 
     async fn plan_rebalance(&self, request: Request<pb::PlanRebalanceRequest>) -> Reply<pb::PlanRebalanceReply> {
+        let call = &Call::of(&request)?;
         let pb::PlanRebalanceRequest { stale, pool } = request.into_inner();
-        let device_reports = self.device_reports();
-        let (revision, inputs) = self
+        let device_reports = self.mdm.device_reports();
+        let (revision, inputs) = call
             .read(stale, |state| {
                 let row = state.pool_by_name(&pool).ok_or_else(|| error::not_found("pool", &pool))?;
                 let space = state.capacity().pool_space(row, &device_reports);
@@ -129,36 +153,39 @@ impl Topology for Api {
     }
 
     async fn rebalance(&self, request: Request<pb::RebalanceRequest>) -> Reply<pb::RebalanceReply> {
+        let call = &Call::of(&request)?;
         let pb::RebalanceRequest { request, pool, cancel } = request.into_inner();
         let planned = if cancel {
             0
         } else {
-            let plan = self.plan_rebalance(Request::new(pb::PlanRebalanceRequest { stale: false, pool: pool.clone() }));
+            let plan = self.plan_rebalance(call.request(pb::PlanRebalanceRequest { stale: false, pool: pool.clone() }));
             u32::try_from(plan.await?.into_inner().moves.len()).unwrap_or(u32::MAX)
         };
         let body = Body::Rebalance(proto::Rebalance { pool: pool.clone(), planned, cancel });
-        self.propose_measured(request, body).await?;
+        call.propose_measured(request, body).await?;
         // A rebalance of a pool that was never used moves no data, so report zero moves.
-        let used = self.read_local(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
+        let used = self.mdm.read_local(|state| state.pool_by_name(&pool).is_some_and(|pool| pool.used));
         Ok(Response::new(pb::RebalanceReply { moves: if used { planned } else { 0 } }))
     }
 
     async fn drain(&self, request: Request<pb::DrainRequest>) -> Reply<pb::DrainReply> {
+        let call = &Call::of(&request)?;
         let pb::DrainRequest { request, sds, device_id, cancel } = request.into_inner();
         if !cancel {
-            self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
+            call.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(device_id) }).await?;
         }
-        let device_reports = self.device_reports();
-        let used = self.read_local(|state| pool_usage(state, &device_reports));
+        let device_reports = self.mdm.device_reports();
+        let used = self.mdm.read_local(|state| pool_usage(state, &device_reports));
         let body = Body::Drain(proto::Drain { sds: sds.clone(), device_id, cancel, used, slow: false });
-        self.propose_measured(request, body).await?;
-        self.show_drain(Request::new(pb::ShowDrainRequest { stale: false, sds, device_id })).await
+        call.propose_measured(request, body).await?;
+        self.show_drain(call.request(pb::ShowDrainRequest { stale: false, sds, device_id })).await
     }
 
     async fn show_drain(&self, request: Request<pb::ShowDrainRequest>) -> Reply<pb::DrainReply> {
+        let call = &Call::of(&request)?;
         let pb::ShowDrainRequest { stale, sds, device_id } = request.into_inner();
-        let now = self.log_time();
-        let (_, reply) = self
+        let now = self.mdm.log_time();
+        let (_, reply) = call
             .read(stale, |state| {
                 let devices: Vec<DeviceId> = match (sds.as_str(), state.sds_by_name(&sds)) {
                     ("", _) => match state.device(DeviceId(device_id)) {
@@ -175,50 +202,56 @@ impl Topology for Api {
     }
 
     async fn enter_maintenance(&self, request: Request<pb::MaintenanceRequest>) -> Reply<pb::MaintenanceReply> {
+        let call = &Call::of(&request)?;
         let pb::MaintenanceRequest { request, sds, protected } = request.into_inner();
         if protected {
-            self.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
+            call.check_fit(Operation::Evacuate { sds: &sds, device: DeviceId(0) }).await?;
         }
-        let device_reports = self.device_reports();
-        let used = if protected { self.read_local(|state| pool_usage(state, &device_reports)) } else { Vec::new() };
+        let device_reports = self.mdm.device_reports();
+        let used = if protected { self.mdm.read_local(|state| pool_usage(state, &device_reports)) } else { Vec::new() };
         let enter = proto::EnterMaintenance { name: sds.clone(), protected, used, prepared: false };
-        self.propose_measured(request, Body::EnterMaintenance(enter)).await?;
-        let host_warning = self.members().host_warning(&sds).await.unwrap_or_default();
+        call.propose_measured(request, Body::EnterMaintenance(enter)).await?;
+        let host_warning = self.mdm.members().host_warning(&sds).await.unwrap_or_default();
         Ok(Response::new(pb::MaintenanceReply {
             host_warning,
-            ..self.read_local(|state| maintenance_reply(state, &sds))
+            ..self.mdm.read_local(|state| maintenance_reply(state, &sds))
         }))
     }
 
     async fn exit_maintenance(&self, request: Request<pb::MaintenanceRequest>) -> Reply<pb::MaintenanceReply> {
+        let call = &Call::of(&request)?;
         let pb::MaintenanceRequest { request, sds, protected: _ } = request.into_inner();
-        self.propose_once(request, Body::ExitMaintenance(proto::ExitMaintenance { name: sds })).await?;
+        call.propose_once(request, Body::ExitMaintenance(proto::ExitMaintenance { name: sds })).await?;
         Ok(Response::new(pb::MaintenanceReply::default()))
     }
 
     async fn convert_device(&self, request: Request<pb::ConvertDeviceRequest>) -> Reply<pb::ConvertDeviceReply> {
+        let call = &Call::of(&request)?;
         let pb::ConvertDeviceRequest { request, device_id } = request.into_inner();
-        self.order_conversion(request, DeviceId(device_id)).await?;
+        self.devices.order_conversion(call, request, DeviceId(device_id)).await?;
         Ok(Response::new(pb::ConvertDeviceReply {}))
     }
 
     async fn start_scrub(&self, request: Request<pb::StartScrubRequest>) -> Reply<pb::StartScrubReply> {
+        let call = &Call::of(&request)?;
         let pb::StartScrubRequest { request, pool } = request.into_inner();
-        self.propose_once(request, Body::StartScrub(proto::StartScrub { pool })).await?;
+        call.propose_once(request, Body::StartScrub(proto::StartScrub { pool })).await?;
         Ok(Response::new(pb::StartScrubReply {}))
     }
 
     async fn list_differences(&self, request: Request<pb::ListDifferencesRequest>) -> Reply<pb::ListDifferencesReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.read(false, |state| differences::page(state, &request)).await?.1.map(Response::new)
+        call.read(false, |state| differences::page(state, &request)).await?.1.map(Response::new)
     }
 
     async fn keep_replicas(&self, request: Request<pb::KeepReplicasRequest>) -> Reply<pb::KeepReplicasReply> {
+        let call = &Call::of(&request)?;
         let pb::KeepReplicasRequest { request, volume, sds, offset_bytes, length_bytes } = request.into_inner();
         // Even a rejected command of this version would rule out a downgrade.
-        content_checks::require(self, &format!("volume {volume}"))?;
+        self.content_checks.require_enabled(&format!("volume {volume}"))?;
         let body = Body::KeepReplicas(proto::KeepReplicas { volume, sds, offset_bytes, length_bytes });
-        let (_, Answer::Done(done)) = self.propose_once(request, body).await? else {
+        let (_, Answer::Done(done)) = call.propose_once(request, body).await? else {
             return Err(error::unexpected_result());
         };
         Ok(Response::new(pb::KeepReplicasReply { chunks: done.id }))

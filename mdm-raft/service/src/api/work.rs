@@ -21,17 +21,29 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{Api, convert, error};
-use crate::api::auth::access_control::Caller;
+use super::{Call, Mdm, convert, error};
 use crate::liveness::Resync;
 
+/// Serves `Work`.
+#[derive(Clone)]
+pub(crate) struct WorkService {
+    mdm: Mdm,
+}
+
+impl WorkService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+}
+
 #[tonic::async_trait]
-impl Work for Api {
+impl Work for WorkService {
     async fn list_rebuilds(&self, request: Request<ListRebuildsRequest>) -> Reply<ListRebuildsReply> {
+        let call = &Call::of(&request)?;
         let ListRebuildsRequest { stale, pool, unfinished } = request.into_inner();
-        let now = self.log_time();
-        let resyncs = self.liveness().resync();
-        let (_, rows) = self
+        let now = self.mdm.log_time();
+        let resyncs = self.mdm.liveness().resync();
+        let (_, rows) = call
             .read(stale, |state| {
                 let pool_filter = match pool.as_str() {
                     "" => None,
@@ -55,12 +67,13 @@ impl Work for Api {
     }
 
     async fn set_rebuild_policy(&self, request: Request<SetRebuildPolicyRequest>) -> Reply<SetRebuildPolicyReply> {
+        let call = &Call::of(&request)?;
         let SetRebuildPolicyRequest { request, pool, mode, bytes_per_second, concurrency, paused, spare_percent } =
             request.into_inner();
         let mode =
             mode.map(RebuildMode::try_from).transpose().map_err(|bad| Status::invalid_argument(bad.to_string()))?;
         if let Some(percent) = spare_percent {
-            self.check_fit(Operation::SetSpare { pool: &pool, percent }).await?;
+            call.check_fit(Operation::SetSpare { pool: &pool, percent }).await?;
         }
         let set = proto::SetRebuildPolicy {
             pool: pool.clone(),
@@ -70,8 +83,8 @@ impl Work for Api {
             paused,
             spare_percent,
         };
-        self.propose_once(request, Body::SetRebuildPolicy(set)).await?;
-        let pools = self.read_local(|state| {
+        call.propose_once(request, Body::SetRebuildPolicy(set)).await?;
+        let pools = self.mdm.read_local(|state| {
             let pool = state.resolve(pflex_proto::pb::EntityKind::Pool, &pool);
             let changed = state.all_pools().filter(|row| pool.is_empty() || row.name == pool);
             changed.map(convert::pool).collect()
@@ -80,15 +93,17 @@ impl Work for Api {
     }
 
     async fn list_snapshots(&self, request: Request<ListSnapshotsRequest>) -> Reply<ListSnapshotsReply> {
+        let call = &Call::of(&request)?;
         let ListSnapshotsRequest { stale, volume } = request.into_inner();
-        let scope = Caller::sight();
-        let (_, rows) = self
-            .read_copy(stale, |state| match volume.as_str() {
-                "" => Ok(state.all_snapshots().filter(|it| scope.sees(&it.project)).map(snapshot_row).collect()),
+
+        let (_, rows) = call
+            .view_copy(stale, |view| match volume.as_str() {
+                "" => Ok(view.snapshots().map(snapshot_row).collect()),
                 name => {
+                    let state = view.state();
                     let volume = state
                         .volume_by_name(name)
-                        .filter(|it| scope.sees(&it.project))
+                        .filter(|it| view.sees(&it.project))
                         .ok_or_else(|| error::not_found("volume", name))?;
                     Ok::<_, Status>(state.snapshots_of(volume).map(snapshot_row).collect())
                 }

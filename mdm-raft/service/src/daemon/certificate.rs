@@ -19,7 +19,7 @@ use super::{
     MdmConfig,
     secure_bootstrap::{now, own_hosts},
 };
-use crate::{api::Api, certificate_authority::PublicKey};
+use crate::{api::Mdm, certificate_authority::PublicKey};
 
 /// The interval between validity checks of this MDM's certificate, which bounds how soon a corrected clock is noticed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -44,10 +44,10 @@ enum SelfRenewalError {
 }
 
 /// Renews this MDM's certificate whenever it is invalid, until `shutdown`.
-pub(super) async fn run(config: MdmConfig, api: Api, shutdown: Shutdown) {
+pub(super) async fn run(config: MdmConfig, mdm: Mdm, shutdown: Shutdown) {
     let mut logged = None;
     loop {
-        let outcome = api.group().tls().directory().map_or(Ok(()), |dir| renew_if_needed(&config, &api, &dir));
+        let outcome = mdm.group().tls().directory().map_or(Ok(()), |dir| renew_if_needed(&config, &mdm, &dir));
         let error = outcome.err().map(|error| error.to_string());
         if let Some(error) = error.as_ref().filter(|_| error != logged) {
             tracing::error!("this MDM cannot renew its own certificate: {error}");
@@ -59,24 +59,24 @@ pub(super) async fn run(config: MdmConfig, api: Api, shutdown: Shutdown) {
     }
 }
 
-fn renew_if_needed(config: &MdmConfig, api: &Api, dir: &Path) -> Result<(), SelfRenewalError> {
+fn renew_if_needed(config: &MdmConfig, mdm: &Mdm, dir: &Path) -> Result<(), SelfRenewalError> {
     let member = ProcessIdentity { cluster: config.cluster, role: ProcessRole::Mdm, id: config.id.get() };
     let path = dir.join(SERVER_CERTIFICATE);
     let leaf = durable_file::read_if_exists(&path)?.and_then(|chain| LeafCertificate::from_pem(&chain));
     let Some(leaf) = leaf.filter(|leaf| leaf.identity == Some(member) && !leaf.is_valid_at(wall_ms())) else {
         return Ok(());
     };
-    if api.group().member_status() == MemberStatus::Removed
-        || api.read_local(|state| state.auth().is_removed_mdm(config.id))
+    if mdm.group().member_status() == MemberStatus::Removed
+        || mdm.read_local(|state| state.auth().is_removed_mdm(config.id))
     {
         return Err(SelfRenewalError::Removed);
     }
-    let signer = api.signer().map_err(|_| SelfRenewalError::NoKey)?;
+    let signer = mdm.signer().map_err(|_| SelfRenewalError::NoKey)?;
     let key = PublicKey::from_bytes(&leaf.public_key).ok_or(SelfRenewalError::UnsupportedKey)?;
     let chain = signer.sign(&key, member, &[own_hosts(config), leaf.hosts].concat(), now())?;
-    add_newer_cas(dir, &api.trusted_cas())?;
+    add_newer_cas(dir, &mdm.trusted_cas())?;
     durable_file::replace_private(&path, chain.as_bytes())?;
-    api.group().tls().reload(dir)?;
+    mdm.group().tls().reload(dir)?;
     tracing::warn!("this MDM's certificate was expired or not valid yet by this host's clock; it signed a new one");
     Ok(())
 }

@@ -24,8 +24,7 @@ use super::{
     certificate, joining_store, networks, supersession,
 };
 use crate::{
-    api::{self, Api, MapFeed, relay, superseded_message},
-    liveness::Liveness,
+    api::{Mdm, Services, relay, superseded_message},
     metrics, reconciler,
 };
 
@@ -182,34 +181,28 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
     let listening = Shutdown::new();
     // Ends the streams and the background tasks. A superseded MDM keeps its port, to tell callers why it refuses them.
     let serving = listening.child_token();
-    let feed = MapFeed::start(group.clone(), serving.clone());
-    let liveness = Liveness::default();
+    let mdm = Mdm::start(group, config.addresses.clone(), config.limits, serving.clone());
     let name = format!("mdm{}", config.id);
     let own = config.addresses.api.parse().ok().filter(|own| !config.apis.contains(own));
     let members = MdmClient::new(&name, config.apis.iter().cloned().chain(own).collect(), group.tls());
     let reporter = Reporter::new(ComponentKind::Mdm, name, members);
-    let api = Api::new(
-        (config.cluster, config.addresses.clone()),
-        group.clone(),
-        feed,
-        liveness.clone(),
-        config.limits,
-        reporter,
-        serving.clone(),
-    );
-    let routes = api::routes(&api).await?;
-    tokio::spawn(relay::serve_relayed(api.clone(), routes.clone()));
-    tokio::spawn(certificate::run(config.clone(), api.clone(), serving.clone()));
-    let reconciling = reconciler::run(config.cluster, group.clone(), liveness, api.reports().clone(), serving.clone());
+    let services = Services::new(&mdm, reporter);
+    services.start();
+    let routes = services.routes().await?;
+    tokio::spawn(relay::serve_relayed(mdm.clone(), routes.clone()));
+    tokio::spawn(certificate::run(config.clone(), mdm.clone(), serving.clone()));
+    let reconciling =
+        reconciler::run(config.cluster, group.clone(), mdm.liveness().clone(), mdm.reports().clone(), serving.clone());
     tokio::spawn(reconciling);
     tokio::spawn(announce(announcement(config), group.clone(), serving.clone()));
     tokio::spawn(admission::request_membership(config.clone(), group.clone(), serving.clone()));
 
-    let published = metrics::publish(api.clone());
+    let published = metrics::publish(&mdm, &services);
     let connections = ConnectionLimits::new(config.limits.connections);
     let member = group.clone();
-    let audit = api.clone();
-    let relaying = api.clone();
+    let audit = mdm.clone();
+    let relaying = mdm.clone();
+    let admission = services.admission.clone();
     let incoming = incoming_with_limits(listener, connections, group.tls())
         .reporting_handshake_failures(move |peer, why| audit.audit_denied_connection(peer, why))
         .with_pages(Pages::new(move || health(&member)));
@@ -222,7 +215,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         .http2_max_pending_accept_reset_streams(Some(MAX_STREAMS as usize))
         .http2_max_header_list_size(MAX_HEADER_BYTES)
         .layer(ServerLayer::default())
-        .layer(tower::layer::layer_fn(move |routes| relay::Relay::new(routes, relaying.clone())))
+        .layer(tower::layer::layer_fn(move |routes| relay::Relay::new(routes, relaying.clone(), admission.clone())))
         .add_routes(routes)
         .serve_with_incoming_shutdown(incoming, listening.clone().cancelled_owned());
     tracing::info!(mdm = %config.id, api = %config.listen_api, raft = %config.listen_raft, "serving");
@@ -239,7 +232,7 @@ async fn serve(config: &MdmConfig, group: &RaftGroup, shutdown: Shutdown) -> Res
         () = retire => {}
         ended = &mut server => return ended.map_or(Ok(()), |served| Ok(served?)),
         () = shutdown.cancelled() => {}
-        () = api.restart().cancelled() => {}
+        () = mdm.restart().cancelled() => {}
     }
     group.transfer_leadership_away().await;
     listening.cancel();

@@ -13,7 +13,7 @@ use pflex_proto::{
     pb::{ClusterStatus, CodingStatus, ComponentKind},
 };
 
-use crate::api::Api;
+use crate::api::{Mdm, Services};
 
 pflex_common::instruments! {
     /// The MDM's metrics.
@@ -155,22 +155,28 @@ const KINDS: [(ComponentKind, &str); 4] = [
 ];
 
 /// Exports this MDM's metrics until the returned observer is dropped.
-pub(crate) fn publish(api: Api) -> Observer {
+pub(crate) fn publish(mdm: &Mdm, services: &Services) -> Observer {
+    let mdm = mdm.clone();
+    let health = services.health.clone();
+    let schedules = services.schedules.clone();
+    let backups = services.backups.clone();
+    let replication = services.replication.clone();
+
     // Export the IO token counters from the start, at zero.
     ["volume", "operation"].into_iter().for_each(|scope| tokens(scope, 0, 0));
     observe(move |readings| {
-        let is_leader = api.group().leader_term().is_some();
-        raft(readings, api.group(), is_leader);
+        let is_leader = mdm.group().leader_term().is_some();
+        raft(readings, mdm.group(), is_leader);
         if is_leader {
-            cluster(readings, &api.cluster_status(&api.group().quorum()));
-            readings.put(&STALLS, [], to_gauge_value(api.reports().stalls().len()));
-            let all = api.read_local(|state| state.snapshots().all_policies().len());
-            let failing = api.failing_schedules().len();
+            cluster(readings, &health.cluster_status(&mdm.group().quorum()));
+            readings.put(&STALLS, [], to_gauge_value(mdm.reports().stalls().len()));
+            let all = mdm.read_local(|state| state.snapshots().all_policies().len());
+            let failing = schedules.failing_schedules().len();
             readings.put(&SCHEDULES, [&"ok"], to_gauge_value(all.saturating_sub(failing)));
             readings.put(&SCHEDULES, [&"failing"], to_gauge_value(failing));
-            let device_reports = api.device_reports();
-            api.read_local_copy(|state| rows(readings, state, &device_reports));
-            api.read_local_copy(|state| offsite::read(readings, &api, state));
+            let device_reports = mdm.device_reports();
+            mdm.read_local_copy(|state| rows(readings, state, &device_reports));
+            mdm.read_local_copy(|state| offsite::read(readings, &backups, &replication, state));
         }
     })
 }

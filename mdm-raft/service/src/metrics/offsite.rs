@@ -13,7 +13,7 @@ use super::{
     BACKUP_VOLUME_AGE, PEER_REACHABLE, REPLICATION_LAG, REPLICATION_OBJECTIVE, REPLICATION_PRIMARY, REPLICATION_STATE,
     REPLICATION_TRANSFER_DURATION, REPLICATION_TRANSFER_SIZE, to_gauge_value,
 };
-use crate::api::Api;
+use crate::api::{BackupService, ReplicationService};
 
 /// How long a failed job is counted. A counter would restart with each leader, and could lose a failure.
 const FAILURE_WINDOW_MS: u64 = 3_600_000;
@@ -40,25 +40,30 @@ const JOB_KINDS: [(BackupJobKind, &str); 6] = [
     (BackupJobKind::Prune, "prune"),
 ];
 
-pub(super) fn read(readings: &mut Readings<'_>, api: &Api, state: &State) {
+pub(super) fn read(
+    readings: &mut Readings<'_>,
+    backups: &BackupService,
+    replications: &ReplicationService,
+    state: &State,
+) {
     let now_ms = wall_ms();
-    let jobs = api.backup_job_rows(state);
-    for row in api.backup_target_rows(state) {
+    let jobs = backups.backup_job_rows(state);
+    for row in backups.backup_target_rows(state) {
         target(readings, &row, now_ms);
         target_jobs(readings, &row.name, &jobs, now_ms);
     }
-    for row in api.backup_schedule_rows(state) {
+    for row in backups.backup_schedule_rows(state) {
         readings.put(&BACKUP_SCHEDULE_INTERVAL, [&row.target, &row.schedule], f64::from(row.every_minutes) * 60.0);
         readings.put(&BACKUP_SCHEDULE_OVERDUE, [&row.target, &row.schedule], i64::from(row.overdue));
         if let Some(age) = age(row.newest_at_ms, now_ms) {
             readings.put(&BACKUP_SCHEDULE_AGE, [&row.target, &row.schedule], age);
         }
     }
-    for row in api.newest_backup_rows(state, None) {
+    for row in backups.newest_backup_rows(state, None) {
         readings.put(&BACKUP_VOLUME_AGE, [&row.target, &row.volume_id], seconds(row.age_ms));
     }
-    api.peer_rows(state).iter().for_each(|row| peer(readings, row));
-    api.replication_rows(state).iter().for_each(|row| replication(readings, row));
+    replications.peer_rows(state).iter().for_each(|row| peer(readings, row));
+    replications.replication_rows(state).iter().for_each(|row| replication(readings, row));
 }
 
 fn target(readings: &mut Readings<'_>, row: &BackupTarget, now_ms: u64) {

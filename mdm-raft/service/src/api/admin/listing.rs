@@ -15,7 +15,8 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, auth::access_control::Caller, convert, error, projects::sight, snapshot::schedules};
+use super::AdminService;
+use crate::api::{Call, View, convert, error, projects::sight, snapshot::schedules};
 
 /// Disk fault counters and scrub progress from the latest heartbeats.
 type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
@@ -23,7 +24,7 @@ type DiskReports = BTreeMap<DeviceId, (DeviceFaults, ReportedScrub)>;
 /// Returns the row called `name`, or `all` if `name` is empty. A name that the caller does not see is a not-found
 /// error.
 fn select_by_name<'a, T>(
-    state: &'a State,
+    view: View<'a>,
     kind: EntityKind,
     name: &str,
     by_name: impl FnOnce(&'a State, &str) -> Option<&'a T>,
@@ -32,78 +33,74 @@ fn select_by_name<'a, T>(
     if name.is_empty() {
         return Ok(all.collect());
     }
-    let found = Caller::sight().entity(state, kind, name).and_then(|_| by_name(state, &state.resolve(kind, name)));
+    let state = view.state();
+    let found = view.entity(kind, name).and_then(|_| by_name(state, &state.resolve(kind, name)));
     found.map(|row| vec![row]).ok_or_else(|| error::not_found(kind.label(), name))
 }
 
-impl Api {
-    pub(super) async fn domain_rows(&self, request: ListRequest) -> Result<pb::ListDomainsReply, Status> {
+impl AdminService {
+    pub(super) async fn domain_rows(&self, call: &Call, request: ListRequest) -> Result<pb::ListDomainsReply, Status> {
         let name = request.name;
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                select_by_name(state, EntityKind::Domain, &name, State::domain_by_name, state.all_domains())
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                select_by_name(view, EntityKind::Domain, &name, State::domain_by_name, view.domains())
                     .map(|rows| rows.into_iter().map(convert::domain).collect())
             })
             .await?;
         Ok(pb::ListDomainsReply { domains: rows? })
     }
 
-    pub(super) async fn pool_rows(&self, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
+    pub(super) async fn pool_rows(&self, call: &Call, request: ListRequest) -> Result<pb::ListPoolsReply, Status> {
         let name = request.name;
-        let reports = (!request.brief).then(|| (self.device_reports(), self.liveness().faults()));
-        let scope = Caller::sight();
-        let row = |state: &State, pool: &Pool| {
+        let reports = (!request.brief).then(|| (self.mdm.device_reports(), self.mdm.liveness().faults()));
+        let row = |view: View<'_>, pool: &Pool| {
+            let state = view.state();
             let Some((device_reports, disks)) = &reports else {
-                return sight::pool(state, &scope, brief_pool_row(state, pool));
+                return sight::pool(view, brief_pool_row(state, pool));
             };
             let mut row = pool_row(state, pool, device_reports, disks);
-            row.devices_to_follow = self.liveness().devices_pending_split(state, pool);
+            row.devices_to_follow = self.mdm.liveness().devices_pending_split(state, pool);
             // Lists are polled, and the estimate visits each pair of replicas.
             if !name.is_empty() {
                 row.rebuild_estimate = rebuild_estimate(state, pool, ByteCount(row.used_bytes));
             }
-            sight::pool(state, &scope, row)
+            sight::pool(view, row)
         };
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                let all = state.all_pools().filter(|pool| state.projects().may_use(&scope.0, pool.id));
-                select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, all)
-                    .map(|rows| rows.into_iter().map(|pool| row(state, pool)).collect())
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                select_by_name(view, EntityKind::Pool, &name, State::pool_by_name, view.pools())
+                    .map(|rows| rows.into_iter().map(|pool| row(view, pool)).collect())
             })
             .await?;
         Ok(pb::ListPoolsReply { pools: rows? })
     }
 
-    pub(super) async fn sds_rows(&self, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
+    pub(super) async fn sds_rows(&self, call: &Call, request: ListRequest) -> Result<pb::ListSdsReply, Status> {
         let name = request.name;
-        let soft_state = self.soft_state();
-        // A project has no servers. It gets no refusal, because front ends add up their devices.
-        if Caller::sight().is_project() && name.is_empty() {
-            return Ok(pb::ListSdsReply::default());
-        }
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                let pg_counts = pg_counts_by_server(state);
-                select_by_name(state, EntityKind::Sds, &name, State::sds_by_name, state.all_sds())
-                    .map(|rows| rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
+        let soft_state = self.mdm.soft_state();
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                let state = view.state();
+                let rows = select_by_name(view, EntityKind::Sds, &name, State::sds_by_name, view.servers())?;
+                let pg_counts = if rows.is_empty() { BTreeMap::new() } else { pg_counts_by_server(state) };
+                Ok::<_, Status>(rows.into_iter().map(|sds| sds_row(state, &soft_state, &pg_counts, sds)).collect())
             })
             .await?;
         let mut sds: Vec<pb::SdsRow> = rows?;
         for device in sds.iter_mut().flat_map(|row| &mut row.devices) {
-            device.metadata = self.metadata_of(device.id.into());
-            device.disk = self.disk_of(device.id.into(), device.alive);
+            device.metadata = self.devices.metadata_of(device.id.into());
+            device.disk = self.devices.disk_of(device.id.into(), device.alive);
         }
         Ok(pb::ListSdsReply { sds })
     }
 
-    pub(super) async fn sdc_rows(&self, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
+    pub(super) async fn sdc_rows(&self, call: &Call, request: ListRequest) -> Result<pb::ListSdcsReply, Status> {
         let name = request.name;
-        let soft_state = self.soft_state();
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                let scope = Caller::sight();
-                let all = state.all_sdcs().filter(|sdc| scope.sees(&sdc.project));
-                let rows = select_by_name(state, EntityKind::Sdc, &name, State::sdc_by_name, all)?;
+        let soft_state = self.mdm.soft_state();
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                let state = view.state();
+                let rows = select_by_name(view, EntityKind::Sdc, &name, State::sdc_by_name, view.clients())?;
                 let row = |sdc: &pflex_mdm_core::state::model::Sdc| pb::SdcRow {
                     sdc: Some(convert::sdc(sdc)),
                     status: convert::status_of(
@@ -120,26 +117,27 @@ impl Api {
         Ok(pb::ListSdcsReply { sdcs: rows? })
     }
 
-    pub(super) async fn volume_rows(&self, request: ListRequest) -> Result<pb::ListVolumesReply, Status> {
+    pub(super) async fn volume_rows(&self, call: &Call, request: ListRequest) -> Result<pb::ListVolumesReply, Status> {
         let name = request.name;
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                let all = if name.is_empty() { Caller::sight().volumes(state) } else { Vec::new() };
-                select_by_name(state, EntityKind::Volume, &name, State::volume_by_name, all.into_iter())
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                let state = view.state();
+                let all = if name.is_empty() { view.volumes() } else { Vec::new() };
+                select_by_name(view, EntityKind::Volume, &name, State::volume_by_name, all.into_iter())
                     .map(|rows| rows.into_iter().map(|row| schedules::listed_volume(state, row)).collect())
             })
             .await?;
         let mut volumes: Vec<pb::Volume> = rows?;
-        self.add_allocations(&mut volumes);
+        self.mdm.add_allocations(&mut volumes);
         Ok(pb::ListVolumesReply { volumes })
     }
 
-    pub(super) async fn pg_rows(&self, request: pb::ListPgsRequest) -> Result<pb::ListPgsReply, Status> {
+    pub(super) async fn pg_rows(&self, call: &Call, request: pb::ListPgsRequest) -> Result<pb::ListPgsReply, Status> {
         let name = request.pool;
-        let (_, rows) = self
-            .read_copy(request.stale, |state| {
-                let pools = select_by_name(state, EntityKind::Pool, &name, State::pool_by_name, state.all_pools())?;
-                let pgs = pools.into_iter().flat_map(|pool| state.pgs_of(pool.id));
+        let (_, rows) = call
+            .view_copy(request.stale, |view| {
+                let pools = select_by_name(view, EntityKind::Pool, &name, State::pool_by_name, view.pools())?;
+                let pgs = pools.into_iter().flat_map(|pool| view.state().pgs_of(pool.id));
                 Ok::<_, Status>(pgs.map(convert::pg).collect())
             })
             .await?;

@@ -27,7 +27,7 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::{Call, Mdm, auth::grace::Grace};
 
 /// How long to wait for servers to confirm that IO tokens are revoked. Just over one heartbeat interval, and below the
 /// caller's timeout per attempt, whose retry would only repeat the wait.
@@ -37,6 +37,13 @@ const REVOCATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The caller's pause before it sends a mapping again.
 const RETRY_MS: u64 = 200;
+
+/// Waits for revocations to be in force, and ends them.
+#[derive(Clone)]
+pub(crate) struct Revocations {
+    mdm: Mdm,
+    grace: Grace,
+}
 
 /// Finds the revisions whose IO tokens have expired. It uses the monotonic clock, because log time may jump.
 #[derive(Default)]
@@ -59,61 +66,67 @@ impl Expiry {
     }
 }
 
-/// Ends pending revocations while this MDM is the leader.
-pub(in crate::api) async fn run(api: Api) {
-    let expired = AtomicU64::new(0);
-    // Followers keep the time too, so that a new leader need not start again.
-    let keep_time = async {
-        let mut expiry = Expiry::default();
-        loop {
-            expired.store(expiry.advance(api.read_local(State::revision), Instant::now()).get(), Ordering::Relaxed);
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-        }
-    };
-    let sweep = || async {
-        loop {
-            tokio::time::sleep(SWEEP_INTERVAL).await;
-            let mut pools: BTreeMap<_, Vec<_>> = BTreeMap::new();
-            let (revision, ()) = api.group().read_stale(|state| {
-                for volume in state.volumes_with_revocations() {
-                    pools.entry(volume.pool).or_default().push(volume.id);
-                }
-            });
-            let batches = pools.values().flat_map(|volumes| volumes.chunks(MAX_BATCH));
-            let waits: Vec<_> = batches.map(|volumes| api.await_fence(revision, volumes)).collect();
-            join_all(waits).await;
-            for volumes in pools.into_values().flatten().collect::<Vec<_>>().chunks(MAX_BATCH) {
-                let ended = api.read_local(|state| past_grace(&api, state, expired.load(Ordering::Relaxed), volumes));
-                api.end_revocations(ended, volumes).await;
-            }
-        }
-    };
-    tokio::select! {
-        () = api.while_leader(sweep, || ()) => {}
-        () = keep_time => {}
+impl Revocations {
+    pub(in crate::api) fn new(mdm: &Mdm, grace: &Grace) -> Self {
+        Self { mdm: mdm.clone(), grace: grace.clone() }
     }
-}
 
-/// Returns the newest revocation of these volumes, up to the revision `expired`, whose tokens have no grace left.
-fn past_grace(api: &Api, state: &State, expired: u64, volumes: &[VolumeId]) -> u64 {
-    let pending = volumes.iter().flat_map(|volume| state.volumes().revocations_of(*volume));
-    let times: BTreeMap<_, _> = pending.map(|it| (it.revision, it.until_log_ms)).collect();
-    // The grace is asked first, so that `status` names a longer wait from its beginning.
-    let has_ended =
-        |(revision, until): &(u64, u64)| api.grace().delay(state, issued_by(*until)).is_none() && *revision <= expired;
-    times.into_iter().take_while(has_ended).last().map_or(0, |(revision, _)| revision)
-}
+    /// Ends pending revocations while this MDM is the leader.
+    pub(in crate::api) async fn run(self) {
+        let call = &self.mdm.own_call();
+        let expired = AtomicU64::new(0);
+        // Followers keep the time too, so that a new leader need not start again.
+        let keep_time = async {
+            let mut expiry = Expiry::default();
+            loop {
+                expired.store(
+                    expiry.advance(self.mdm.read_local(State::revision), Instant::now()).get(),
+                    Ordering::Relaxed,
+                );
+                tokio::time::sleep(SWEEP_INTERVAL).await;
+            }
+        };
+        let sweep = || async {
+            loop {
+                tokio::time::sleep(SWEEP_INTERVAL).await;
+                let mut pools: BTreeMap<_, Vec<_>> = BTreeMap::new();
+                let (revision, ()) = self.mdm.group().read_stale(|state| {
+                    for volume in state.volumes_with_revocations() {
+                        pools.entry(volume.pool).or_default().push(volume.id);
+                    }
+                });
+                let batches = pools.values().flat_map(|volumes| volumes.chunks(MAX_BATCH));
+                let waits: Vec<_> = batches.map(|volumes| self.await_fence(call, revision, volumes)).collect();
+                join_all(waits).await;
+                for volumes in pools.into_values().flatten().collect::<Vec<_>>().chunks(MAX_BATCH) {
+                    let ended =
+                        self.mdm.read_local(|state| self.past_grace(state, expired.load(Ordering::Relaxed), volumes));
+                    self.end_revocations(call, ended, volumes).await;
+                }
+            }
+        };
+        tokio::select! {
+            () = self.mdm.while_leader(sweep, || ()) => {}
+            () = keep_time => {}
+        }
+    }
 
-/// Returns the log time of a revocation whose tokens expire by `until_log_ms`.
-pub(super) const fn issued_by(until_log_ms: u64) -> LogTime {
-    LogTime(until_log_ms.saturating_sub(REVOKED_WITHIN_MS))
-}
+    /// Returns the newest revocation of these volumes, up to the revision `expired`, whose tokens have no grace left.
+    fn past_grace(&self, state: &State, expired: u64, volumes: &[VolumeId]) -> u64 {
+        let pending = volumes.iter().flat_map(|volume| state.volumes().revocations_of(*volume));
+        let times: BTreeMap<_, _> = pending.map(|it| (it.revision, it.until_log_ms)).collect();
+        // The grace is asked first, so that `status` names a longer wait from its beginning.
+        let has_ended = |(revision, until): &(u64, u64)| {
+            self.grace.delay(state, issued_by(*until)).is_none() && *revision <= expired
+        };
+        times.into_iter().take_while(has_ended).last().map_or(0, |(revision, _)| revision)
+    }
 
-impl Api {
     /// Holds back a mapping while another client's revoked writes may still arrive. Nothing has been proposed when this
     /// fails, so the caller can retry the same request.
     pub(in crate::api) async fn await_former_writer(
         &self,
+        call: &Call,
         request: Option<RequestId>,
         body: &Body,
     ) -> Result<(), Status> {
@@ -130,12 +143,12 @@ impl Api {
             let sdc = SdcId(state.entity(EntityKind::Sdc, sdc)?.id.try_into().ok()?);
             Some((volume, state.volumes().former_writer(volume, sdc, access)?.until_log_ms))
         };
-        let (revision, Some((volume, _))) = self.read(false, pending).await? else { return Ok(()) };
-        let servers = self.await_fence(revision, &[volume]).await;
-        let Some((_, until_log_ms)) = self.read_local(pending) else { return Ok(()) };
-        let delay = self.read_local(|state| self.grace().delay(state, issued_by(until_log_ms)));
+        let (revision, Some((volume, _))) = call.inspect(false, pending).await? else { return Ok(()) };
+        let servers = self.await_fence(call, revision, &[volume]).await;
+        let Some((_, until_log_ms)) = self.mdm.read_local(pending) else { return Ok(()) };
+        let delay = self.mdm.read_local(|state| self.grace.delay(state, issued_by(until_log_ms)));
         let then = delay.map(|it| it.why).filter(|why| !why.is_empty()).unwrap_or_else(|| {
-            format!("try again in {}", format_ms(until_log_ms.saturating_sub(self.log_time().get()).max(1_000)))
+            format!("try again in {}", format_ms(until_log_ms.saturating_sub(self.mdm.log_time().get()).max(1_000)))
         });
         let who = if servers.is_empty() { "a server".to_owned() } else { servers.join(", ") };
         let what = format!("volume {name}: {who} may still accept the writes of its former client; {then}");
@@ -144,8 +157,13 @@ impl Api {
 
     /// Waits briefly until the revocations up to `revision` of these volumes of one pool are in force, and ends those
     /// that are. Returns the servers that must still confirm.
-    pub(super) async fn await_fence(&self, revision: Revision, volumes: &[VolumeId]) -> Vec<String> {
-        let (now, replaced) = self.group().read_stale(|state| {
+    pub(in crate::api) async fn await_fence(
+        &self,
+        call: &Call,
+        revision: Revision,
+        volumes: &[VolumeId],
+    ) -> Vec<String> {
+        let (now, replaced) = self.mdm.group().read_stale(|state| {
             state
                 .volumes()
                 .replaced_servers()
@@ -159,13 +177,13 @@ impl Api {
         let mut waiting = self.await_revocation(revision, volumes.first().copied().unwrap_or_default()).await;
         waiting.retain(|server| !replaced.contains(server));
         if waiting.is_empty() {
-            self.end_revocations(revision.get(), volumes).await;
+            self.end_revocations(call, revision.get(), volumes).await;
         }
         waiting
     }
 
-    async fn end_revocations(&self, confirmed_revision: u64, volumes: &[VolumeId]) {
-        let volume_ids: Vec<_> = self.read_local(|state| {
+    async fn end_revocations(&self, call: &Call, confirmed_revision: u64, volumes: &[VolumeId]) {
+        let volume_ids: Vec<_> = self.mdm.read_local(|state| {
             let has_ended = |id: &&VolumeId| {
                 state.volumes().revocations_of(**id).iter().any(|it| it.revision <= confirmed_revision)
             };
@@ -174,7 +192,7 @@ impl Api {
         if !volume_ids.is_empty() {
             // After a failure, the next sweep ends them.
             drop(
-                self.propose(None, Body::EndRevocations(proto::EndRevocations { volume_ids, confirmed_revision }))
+                call.propose(None, Body::EndRevocations(proto::EndRevocations { volume_ids, confirmed_revision }))
                     .await,
             );
         }
@@ -185,15 +203,15 @@ impl Api {
     pub(in crate::api) async fn await_revocation(&self, revision: Revision, volume: VolumeId) -> Vec<String> {
         // Wait for the last revision that changed the cluster map: servers receive no others, and a repeated command
         // changes nothing.
-        let revision = revision.min(self.group().map_revision());
-        let mut heartbeats = self.liveness().subscribe_heartbeats();
+        let revision = revision.min(self.mdm.group().map_revision());
+        let mut heartbeats = self.mdm.liveness().subscribe_heartbeats();
         let deadline = tokio::time::Instant::now() + REVOCATION_TIMEOUT;
         loop {
             heartbeats.mark_unchanged();
             let unconfirmed: Vec<(String, bool)> = self
                 .servers_for_volume(volume)
                 .into_iter()
-                .filter(|(sds, process, ..)| self.liveness().applied(*sds, *process).is_none_or(|at| at < revision))
+                .filter(|(sds, process, ..)| self.mdm.liveness().applied(*sds, *process).is_none_or(|at| at < revision))
                 .map(|(_, _, name, alive)| (name, alive))
                 .collect();
             // A down server that has not confirmed the IO token revocation is reported, but not waited for.
@@ -208,7 +226,7 @@ impl Api {
     /// Returns the registered SDSs of the volume's domain, or of all domains if the volume is deleted. Skips an SDS
     /// without devices: it serves no IO and has no data thread that could confirm.
     fn servers_for_volume(&self, volume: VolumeId) -> Vec<(SdsId, ProcessId, String, bool)> {
-        self.read_local(|state| {
+        self.mdm.read_local(|state| {
             let pool = state.volume(volume).and_then(|volume| state.pool(volume.pool));
             let domain = pool.map(|pool| pool.domain);
             state
@@ -219,6 +237,11 @@ impl Api {
                 .collect()
         })
     }
+}
+
+/// Returns the log time of a revocation whose tokens expire by `until_log_ms`.
+pub(in crate::api) const fn issued_by(until_log_ms: u64) -> LogTime {
+    LogTime(until_log_ms.saturating_sub(REVOKED_WITHIN_MS))
 }
 
 #[cfg(test)]

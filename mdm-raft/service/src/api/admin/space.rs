@@ -11,13 +11,13 @@ use pflex_proto::{
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::{Call, Mdm};
 
 /// How long a new MDM leader waits for the servers' first heartbeats. Below a caller's timeout per attempt.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
 
-impl Api {
+impl Mdm {
     /// What the devices have reported. Empty unless this member is the leader: a former leader's figures are out of
     /// date.
     pub(crate) fn device_reports(&self) -> DeviceReports {
@@ -36,12 +36,14 @@ impl Api {
             row.reclaimable_bytes = allocation.map(|allocation| allocation.reclaimable.get());
         }
     }
+}
 
+impl Call {
     /// Refuses an administrative operation after which the stored data would no longer fit into its pools.
     pub(in crate::api) async fn check_fit(&self, operation: Operation<'_>) -> Result<(), Status> {
         let deadline = Instant::now() + HEARTBEAT_WAIT;
         let device_reports = loop {
-            let device_reports = self.device_reports();
+            let device_reports = self.mdm.device_reports();
             let is_measured = |state: &State| {
                 state
                     .capacity()
@@ -50,14 +52,15 @@ impl Api {
                     .all(|pool| state.capacity().pool_space(pool, &device_reports).is_measured)
             };
             // Wait for space usage reports only until the deadline: a silent device is about to be declared down.
-            if self.read(false, is_measured).await?.1 || Instant::now() >= deadline {
+            if self.inspect(false, is_measured).await?.1 || Instant::now() >= deadline {
                 break device_reports;
             }
             tokio::time::sleep(POLL).await;
         };
         let reason =
             if matches!(operation, Operation::Evacuate { .. }) { Reason::Precondition } else { Reason::NoCapacity };
-        self.read_local(|state| state.capacity().admit(operation, &device_reports))
+        self.mdm
+            .read_local(|state| state.capacity().admit(operation, &device_reports))
             .map_err(|why| grpc_error_status::status(reason, why.to_string()))
     }
 }

@@ -7,13 +7,15 @@ use std::{
     time::Duration,
 };
 
-use pflex_common::shutdown::Shutdown;
 use pflex_mdm_core::{
     command::{Body, proto},
     state::limits::MAX_REFUSED_CALLERS,
 };
+use pflex_proto::grpc_error_status::{self, Reason};
+use tonic::Status;
 
-use crate::api::Api;
+use super::access_control::Admission;
+use crate::api::Mdm;
 
 /// The interval between audit events about refused requests.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,20 +55,32 @@ fn truncate(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Periodically records refused requests in the audit log until `shutdown`. A follower, which refuses few requests,
-/// writes them only to its process log.
-pub(crate) async fn flush_periodically(api: Api, shutdown: Shutdown) {
-    while tokio::time::timeout(FLUSH_INTERVAL, shutdown.cancelled()).await.is_err() {
-        let callers = api.auth().denied_requests.drain();
-        for caller in &callers {
-            tracing::warn!(who = %caller.who, times = caller.times, "request denied: {}", caller.what);
+impl Admission {
+    /// Periodically records refused requests in the audit log until `shutdown`. A follower, which refuses few requests,
+    /// writes them only to its process log.
+    pub(crate) async fn record_denials(self) {
+        while tokio::time::timeout(FLUSH_INTERVAL, self.mdm.shutdown().cancelled()).await.is_err() {
+            let callers = self.mdm.denied_requests().drain();
+            for caller in &callers {
+                tracing::warn!(who = %caller.who, times = caller.times, "request denied: {}", caller.what);
+            }
+            if callers.is_empty() || self.mdm.require_leader().is_err() {
+                continue;
+            }
+            if let Err(error) = self.mdm.propose_own(Body::NoteRefusals(proto::NoteRefusals { callers })).await {
+                tracing::warn!(error = error.message(), "cannot record denied requests in the audit log");
+            }
         }
-        if callers.is_empty() || api.require_leader().is_err() {
-            continue;
+    }
+}
+
+impl Mdm {
+    /// Records an authentication or authorization failure for the audit log, and returns `refusal` unchanged.
+    pub(in crate::api) fn audit_denial(&self, who: &str, refusal: Status) -> Status {
+        if matches!(grpc_error_status::reason(&refusal), Some(Reason::NotLoggedIn | Reason::NotAllowed)) {
+            self.denied_requests().record(who, refusal.message());
         }
-        if let Err(error) = api.propose(None, Body::NoteRefusals(proto::NoteRefusals { callers })).await {
-            tracing::warn!(error = error.message(), "cannot record denied requests in the audit log");
-        }
+        refusal
     }
 }
 

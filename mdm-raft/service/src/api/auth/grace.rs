@@ -2,7 +2,7 @@
 //! has the grace any more (safety rule S41). The decisions are in [`pflex_common::grace`].
 
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -27,7 +27,7 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, error};
+use crate::api::{Call, Mdm, error};
 
 const TICK: Duration = Duration::from_millis(500);
 /// An operation that waits asks again within this time.
@@ -38,9 +38,13 @@ const UNDECIDED_POLL: Duration = Duration::from_millis(10);
 const ISOLATED: &str =
     "the leader reaches no server, although clients do; it renews no token, so that the servers serve on their grace";
 
-/// The leader's soft state. Its lock is taken after that of the replicated state.
-#[derive(Default)]
-pub(crate) struct Grace(Mutex<Leading>);
+/// Keeps the terms of the grace, and knows how long they delay a fence.
+#[derive(Clone)]
+pub(crate) struct Grace {
+    mdm: Mdm,
+    /// The leader's soft state. Its lock is taken after that of the replicated state.
+    leading: Arc<Mutex<Leading>>,
+}
 
 #[derive(Default)]
 struct Leading {
@@ -58,30 +62,34 @@ pub(in crate::api) struct Delay {
     pub(in crate::api) why: String,
 }
 
-pub(in crate::api) async fn run(api: Api) {
-    api.while_leader(|| lead(&api), || *api.grace().lock() = Leading::default()).await;
-}
-
-async fn lead(api: &Api) {
-    // A report may have been recorded just after the last step-down.
-    *api.grace().lock() = Leading::default();
-    while api.group().read_barrier().await.is_err() {
-        tokio::time::sleep(TICK / 10).await;
-    }
-    loop {
-        let log_time = api.log_time();
-        if let Some(update) = api.read_local(|state| api.grace().tick(state, log_time)) {
-            // After a failure, the next tick proposes it again.
-            drop(api.propose(None, Body::UpdateGrace(update)).await);
-        }
-        if let Some(event) = api.read_local(|state| api.grace().event(state, log_time)) {
-            drop(api.propose(None, Body::RecordEvent(event)).await);
-        }
-        tokio::time::sleep(TICK).await;
-    }
-}
-
 impl Grace {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), leading: Arc::default() }
+    }
+
+    pub(in crate::api) async fn run(self) {
+        self.mdm.while_leader(|| self.lead(), || *self.lock() = Leading::default()).await;
+    }
+
+    async fn lead(&self) {
+        // A report may have been recorded just after the last step-down.
+        *self.lock() = Leading::default();
+        while self.mdm.group().read_barrier().await.is_err() {
+            tokio::time::sleep(TICK / 10).await;
+        }
+        loop {
+            let log_time = self.mdm.log_time();
+            if let Some(update) = self.mdm.read_local(|state| self.tick(state, log_time)) {
+                // After a failure, the next tick proposes it again.
+                drop(self.mdm.propose_own(Body::UpdateGrace(update)).await);
+            }
+            if let Some(event) = self.mdm.read_local(|state| self.event(state, log_time)) {
+                drop(self.mdm.propose_own(Body::RecordEvent(event)).await);
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+
     /// Records a server's heartbeat, or with `None` that the server attests nothing until its next one.
     pub(in crate::api) fn record(&self, server: SdsId, attestation: Option<Attestation>, log_time: LogTime) {
         self.lock().fence.record(server, attestation, log_time, MonotonicTime::now());
@@ -165,68 +173,68 @@ impl Grace {
     }
 
     fn lock(&self) -> MutexGuard<'_, Leading> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leading.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// Refuses new tokens while the servers would refuse them, and accept the former ones on their grace.
-pub(super) async fn check_renewal(api: &Api) -> Result<(), Status> {
-    if api.read_local(|state| state.auth().grace_s()) == 0 {
-        return Ok(());
-    }
-    api.await_leader().await?;
-    while api.liveness().isolation().is_undecided(Instant::now()) {
-        tokio::time::sleep(UNDECIDED_POLL).await;
-    }
-    if api.liveness().is_isolated() {
-        return Err(grpc_error_status::status(Reason::Precondition, ISOLATED));
-    }
-    Ok(())
-}
-
-pub(in crate::api) fn isolation_finding(api: &Api) -> Option<Finding> {
-    let code = Code::LeaderIsolated;
-    let is_isolated = api.group().leader_term().is_some() && api.liveness().is_isolated();
-    is_isolated.then(|| Finding::critical(code, Object::MDM_GROUP, ISOLATED).with_remedy(code.remedy()))
-}
-
-/// Takes an administrator's word that servers are switched off.
-pub(in crate::api) async fn confirm_off(api: &Api, request: ConfirmOffRequest) -> Result<(), Status> {
-    if request.sds.is_empty() {
-        return Err(grpc_error_status::status(Reason::Invalid, "name the servers that are switched off"));
-    }
-    let find = |state: &State| {
-        let servers: Result<Vec<_>, _> = request.sds.iter().map(|name| silent_server(api, state, name)).collect();
-        (servers, state.auth().grace_terms().is_empty())
-    };
-    let (_, (servers, has_no_grace)) = api.read(false, find).await?;
-    let servers = servers?;
-    // Without a grace, the command would only rule out a downgrade.
-    if !has_no_grace {
-        let sds_ids = servers.iter().map(|server| server.get()).collect();
-        api.propose_once(request.request, Body::ConfirmOff(proto::ConfirmOff { sds_ids })).await?;
-    }
-    let mut leading = api.grace().lock();
-    let now = MonotonicTime::now();
-    for server in servers {
-        // The server may have started meanwhile.
-        if !leading.fence.is_heard(server, now) {
-            leading.fence.record(server, None, api.log_time(), now);
+    /// Refuses new tokens while the servers would refuse them, and accept the former ones on their grace.
+    pub(super) async fn check_renewal(&self) -> Result<(), Status> {
+        if self.mdm.read_local(|state| state.auth().grace_s()) == 0 {
+            return Ok(());
         }
+        self.mdm.await_leader().await?;
+        while self.mdm.liveness().isolation().is_undecided(Instant::now()) {
+            tokio::time::sleep(UNDECIDED_POLL).await;
+        }
+        if self.mdm.liveness().is_isolated() {
+            return Err(grpc_error_status::status(Reason::Precondition, ISOLATED));
+        }
+        Ok(())
     }
-    Ok(())
-}
 
-fn silent_server(api: &Api, state: &State, name: &str) -> Result<SdsId, Status> {
-    let is_witness = |id: &u32| state.auth().grace_terms().iter().any(|terms| terms.witness_ids.contains(id));
-    let by_id = id_in_place_of_name::id_of(name).and_then(|id| u32::try_from(id).ok());
-    let known = by_id.filter(|id| is_witness(id) || state.sds(SdsId(*id)).is_some()).map(SdsId);
-    let id = known.or_else(|| Some(state.sds_by_name(name)?.id)).ok_or_else(|| error::not_found("sds", name))?;
-    if api.grace().lock().fence.is_heard(id, MonotonicTime::now()) {
-        let what = format!("server {name} is not switched off: it sends heartbeats");
-        return Err(grpc_error_status::status(Reason::Precondition, what));
+    pub(in crate::api) fn isolation_finding(&self) -> Option<Finding> {
+        let code = Code::LeaderIsolated;
+        let is_isolated = self.mdm.group().leader_term().is_some() && self.mdm.liveness().is_isolated();
+        is_isolated.then(|| Finding::critical(code, Object::MDM_GROUP, ISOLATED).with_remedy(code.remedy()))
     }
-    Ok(id)
+
+    /// Takes an administrator's word that servers are switched off.
+    pub(in crate::api) async fn confirm_off(&self, call: &Call, request: ConfirmOffRequest) -> Result<(), Status> {
+        if request.sds.is_empty() {
+            return Err(grpc_error_status::status(Reason::Invalid, "name the servers that are switched off"));
+        }
+        let find = |state: &State| {
+            let servers: Result<Vec<_>, _> = request.sds.iter().map(|name| self.silent_server(state, name)).collect();
+            (servers, state.auth().grace_terms().is_empty())
+        };
+        let (_, (servers, has_no_grace)) = call.read(false, find).await?;
+        let servers = servers?;
+        // Without a grace, the command would only rule out a downgrade.
+        if !has_no_grace {
+            let sds_ids = servers.iter().map(|server| server.get()).collect();
+            call.propose_once(request.request, Body::ConfirmOff(proto::ConfirmOff { sds_ids })).await?;
+        }
+        let mut leading = self.lock();
+        let now = MonotonicTime::now();
+        for server in servers {
+            // The server may have started meanwhile.
+            if !leading.fence.is_heard(server, now) {
+                leading.fence.record(server, None, self.mdm.log_time(), now);
+            }
+        }
+        Ok(())
+    }
+
+    fn silent_server(&self, state: &State, name: &str) -> Result<SdsId, Status> {
+        let is_witness = |id: &u32| state.auth().grace_terms().iter().any(|terms| terms.witness_ids.contains(id));
+        let by_id = id_in_place_of_name::id_of(name).and_then(|id| u32::try_from(id).ok());
+        let known = by_id.filter(|id| is_witness(id) || state.sds(SdsId(*id)).is_some()).map(SdsId);
+        let id = known.or_else(|| Some(state.sds_by_name(name)?.id)).ok_or_else(|| error::not_found("sds", name))?;
+        if self.lock().fence.is_heard(id, MonotonicTime::now()) {
+            let what = format!("server {name} is not switched off: it sends heartbeats");
+            return Err(grpc_error_status::status(Reason::Precondition, what));
+        }
+        Ok(id)
+    }
 }
 
 fn terms(state: &State) -> Vec<Terms> {

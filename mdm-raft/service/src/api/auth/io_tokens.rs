@@ -16,15 +16,15 @@ use pflex_proto::{
     pb::{
         AckTokensReply, AckTokensRequest, AuditTokensReply, AuditTokensRequest, IoPlan, IssueTokensReply,
         IssueTokensRequest, IssuedToken, KeysReply, KeysRequest, ListTokensReply, ListTokensRequest, PlannedToken,
-        RotateSecretReply, RotateSecretRequest, SecretKey, SecretKeyState, TokenRefusal, TokenRow, TokenUse,
-        tokens_server::Tokens,
+        RotateSecretReply, RotateSecretRequest, SecretKey, TokenRefusal, TokenRow, TokenUse, tokens_server::Tokens,
     },
 };
 use ring::rand::{SecureRandom as _, SystemRandom};
 use tonic::{Request, Response, Status};
 
+use super::{grace::Grace, token_usage::TokenUsage};
 use crate::{
-    api::{Api, error},
+    api::{Call, Mdm, cluster::service::ClusterService, error, nvme::gateways_service::GatewaysService},
     metrics,
 };
 
@@ -34,13 +34,23 @@ const MAX_ROWS: usize = 10_000;
 const DEFAULT_ROWS: usize = 1_000;
 const SECRET_BYTES: usize = 32;
 
+/// Serves `Tokens`.
+#[derive(Clone)]
+pub(crate) struct TokensService {
+    mdm: Mdm,
+    usage: TokenUsage,
+    gateways: GatewaysService,
+    grace: Grace,
+}
+
 #[tonic::async_trait]
-impl Tokens for Api {
+impl Tokens for TokensService {
     async fn issue(&self, request: Request<IssueTokensRequest>) -> Result<Response<IssueTokensReply>, Status> {
+        let call = &Call::of(&request)?;
         let mut request = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, self.token_holder(request.sdc_id, &request.process_id)?)?;
+        call.check_caller_identity(ProcessRole::Sdc, self.gateways.token_holder(request.sdc_id, &request.process_id)?)?;
         if !request.volume_ids.is_empty() {
-            super::grace::check_renewal(self).await?;
+            self.grace.check_renewal().await?;
         }
         let encrypted = if request.encrypts { Vec::new() } else { self.reject_encrypted_volumes(&mut request) };
         let body = Body::IssueTokens(proto::IssueTokens {
@@ -49,10 +59,10 @@ impl Tokens for Api {
             volume_ids: request.volume_ids,
             plans: request.plans.into_iter().map(plan).collect(),
         });
-        let (_, answer) = self.propose(request.request, body).await?;
+        let (_, answer) = call.propose(request.request, body).await?;
         let Answer::TokensIssued(issued) = answer else { return Err(error::unexpected_result()) };
-        let cluster = self.cluster();
-        let (tokens, planned): (Vec<_>, Vec<_>) = self.read_local(|state| {
+        let cluster = self.mdm.cluster();
+        let (tokens, planned): (Vec<_>, Vec<_>) = self.mdm.read_local(|state| {
             let signed = |id: u64| state.token(TokenId(id)).and_then(|record| sign(state, cluster, record));
             let tokens = issued.token_ids.iter().filter_map(|id| signed(*id)).collect();
             let planned = issued.planned.iter().map(|planned| {
@@ -68,23 +78,25 @@ impl Tokens for Api {
         metrics::tokens("operation", planned.len() - unplanned, unplanned);
         let refused = issued.refused.into_iter().map(|r| TokenRefusal { volume_id: r.volume_id, why: r.why });
         let refused = refused.chain(encrypted).collect();
-        let log_time_ms = self.log_time().get();
-        let grace_s = self.read_local(|state| state.auth().grace_s());
+        let log_time_ms = self.mdm.log_time().get();
+        let grace_s = self.mdm.read_local(|state| state.auth().grace_s());
         Ok(Response::new(IssueTokensReply { tokens, refused, log_time_ms, planned, grace_s }))
     }
 
     async fn ack(&self, request: Request<AckTokensRequest>) -> Result<Response<AckTokensReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
-        super::token_usage::record(self, request).await?;
+        call.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
+        self.usage.record(request).await?;
         Ok(Response::new(AckTokensReply {}))
     }
 
     /// Returns the IO token signing secrets, but only to the registered process of an SDS.
     async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<KeysReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
-        let (_, keys) = self
+        call.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
+        let (_, keys) = call
             .read(false, |state| {
                 let sds = state.sds(SdsId(request.sds_id))?;
                 let process = sds.registration.as_ref()?.process;
@@ -102,20 +114,21 @@ impl Tokens for Api {
             request.sds_id
         );
         // A server exits on `NotAllowed`, which tells it that another process has taken its place.
-        let is_awaited = self.read_local(|state| state.awaits_registration(SdsId(request.sds_id)));
+        let is_awaited = self.mdm.read_local(|state| state.awaits_registration(SdsId(request.sds_id)));
         let reason = if is_awaited { Reason::Precondition } else { Reason::NotAllowed };
         let keys = keys.ok_or_else(|| grpc_error_status::status(reason, what))?;
         Ok(Response::new(KeysReply { keys }))
     }
 
     async fn list(&self, request: Request<ListTokensRequest>) -> Result<Response<ListTokensReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        let now = self.log_time();
+        let now = self.mdm.log_time();
         let limit = match request.limit {
             0 => DEFAULT_ROWS,
             limit => MAX_ROWS.min(limit as usize),
         };
-        let (_, tokens) = self
+        let (_, tokens) = call
             .read(request.stale, |state| {
                 state
                     .find_tokens(request.volume_id.into(), request.token_id.into())
@@ -128,7 +141,8 @@ impl Tokens for Api {
     }
 
     async fn audit(&self, request: Request<AuditTokensRequest>) -> Result<Response<AuditTokensReply>, Status> {
-        let (revision, (chain, records)) = self.read_copy(request.into_inner().stale, State::token_records).await?;
+        let call = &Call::of(&request)?;
+        let (revision, (chain, records)) = call.read_copy(request.into_inner().stale, State::token_records).await?;
         let audit = move || AuditTokensReply {
             records: records.len() as u64,
             oldest_id: records.first().map_or(0, |token| token.id.get()),
@@ -148,13 +162,14 @@ fn hexadecimal(link: Link) -> String {
     link.0.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-impl Api {
+impl ClusterService {
     /// Creates a new generation of the IO token signing secret. The leader's reconciler completes the rotation.
     pub(in crate::api) async fn start_secret_rotation(
         &self,
+        call: &Call,
         request: RotateSecretRequest,
     ) -> Result<RotateSecretReply, Status> {
-        self.require_leader()?;
+        self.mdm.require_leader()?;
         let mut secret = vec![0; SECRET_BYTES];
         let random = SystemRandom::new().fill(&mut secret);
         random.map_err(|_| {
@@ -164,35 +179,23 @@ impl Api {
             )
         })?;
         let rotate = Body::RotateSecret(proto::RotateSecret { secret });
-        match self.propose_once(request.request, rotate).await? {
+        match call.propose_once(request.request, rotate).await? {
             (_, Answer::Done(created)) => Ok(RotateSecretReply { key_id: u32::try_from(created.id).unwrap_or(0) }),
             _ => Err(error::unexpected_result()),
         }
     }
-
-    /// Returns the rotation state of each generation of the IO token signing secret, oldest first.
-    pub(in crate::api) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
-        let signing = state.cluster().map(|cluster| cluster.newest_key);
-        let next = state.next_key();
-        let retiring = state.retiring_key();
-        let key_state_of = |(key, _): (KeyId, &pflex_mdm_core::state::model::Secret)| {
-            let (key_state, waiting_for, until) = match () {
-                () if Some(key) == next => ("next", self.liveness().servers_without_key(state, key), 0),
-                () if Some(key) == signing => ("signing", Vec::new(), 0),
-                () => ("retiring", Vec::new(), retiring.map_or(0, |(_, until)| until.get())),
-            };
-            SecretKeyState { key_id: key.get(), state: key_state.to_owned(), waiting_for, until_log_ms: until }
-        };
-        state.all_secrets().map(key_state_of).collect()
-    }
 }
 
-impl Api {
+impl TokensService {
+    pub(in crate::api) fn new(mdm: &Mdm, usage: &TokenUsage, gateways: &GatewaysService, grace: &Grace) -> Self {
+        Self { mdm: mdm.clone(), usage: usage.clone(), gateways: gateways.clone(), grace: grace.clone() }
+    }
+
     /// Removes encrypted volumes from the request of a client without encryption support, and returns the refusals.
     /// Such a client would write plain text to the volume and read ciphertext as data.
     fn reject_encrypted_volumes(&self, request: &mut IssueTokensRequest) -> Vec<TokenRefusal> {
         let why = "the volume is encrypted, and this client's release does not support encryption; upgrade the client";
-        self.read_local(|state| {
+        self.mdm.read_local(|state| {
             let is_encrypted =
                 |id: u64| state.volume(VolumeId(id)).is_some_and(|volume| !volume.wrapped_key.is_empty());
             // The client matches results to its planned operations by position, so keep those on encrypted volumes but

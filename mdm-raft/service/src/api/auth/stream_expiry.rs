@@ -15,23 +15,23 @@ use tokio::time::{Interval, MissedTickBehavior};
 use tonic::{Status, body::Body, codegen::http::HeaderMap};
 
 use super::access_control::credential_error_text;
-use crate::api::Api;
+use crate::api::Mdm;
 
 /// How often an open response stream checks that its caller's credential is still valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct ExpiringBody {
     body: Body,
-    api: Api,
+    mdm: Mdm,
     credential: CredentialId,
     checks: Interval,
 }
 
 /// Wraps a response body so that it ends when `credential` becomes invalid.
-pub(crate) fn end_on_expiry(body: Body, api: Api, credential: CredentialId) -> Body {
+pub(crate) fn end_on_expiry(body: Body, mdm: Mdm, credential: CredentialId) -> Body {
     let mut checks = tokio::time::interval_at(tokio::time::Instant::now() + CHECK_INTERVAL, CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    Body::new(ExpiringBody { body, api, credential, checks })
+    Body::new(ExpiringBody { body, mdm, credential, checks })
 }
 
 impl http_body::Body for ExpiringBody {
@@ -40,9 +40,9 @@ impl http_body::Body for ExpiringBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         while self.checks.poll_tick(context).is_ready() {
-            let now = self.api.log_time();
+            let now = self.mdm.log_time();
             if let Err(rejection) =
-                self.api.read_local(|state| state.auth().check_credential_valid(self.credential, now))
+                self.mdm.read_local(|state| state.auth().check_credential_valid(self.credential, now))
             {
                 let expired = grpc_error_status::status(Reason::NotLoggedIn, credential_error_text(rejection));
                 // gRPC sends the final status in trailers. Drop the inner body so that it cannot send trailers too.

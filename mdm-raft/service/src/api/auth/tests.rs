@@ -9,7 +9,10 @@ use pflex_common::{
 use pflex_mdm_core::command::{Body, Command, proto};
 use pflex_mdm_raft::{GroupConfig, MdmNode, RaftGroup, StoreIdentity};
 use pflex_proto::{
-    auth::bearer::{self, Bearer},
+    auth::{
+        bearer::{self, Bearer},
+        roles::Role,
+    },
     grpc_error_status::{self, Reason},
     ids::{ClusterId, MdmId, StoreUuid},
     pb::{
@@ -29,11 +32,10 @@ use tonic::{
 };
 use uuid::Uuid;
 
-use super::access_control::Caller;
+use super::caller::{Caller, CallerIdentity};
 use crate::{
-    api::{Api, Limits, MapFeed},
+    api::{Call, Limits, Mdm, Services},
     certificate_authority::{PublicKey, Signer},
-    liveness::Liveness,
 };
 
 const CLUSTER: ClusterId = ClusterId(Uuid::from_u128(0xc105));
@@ -42,7 +44,8 @@ const ADD_NODE: &str = "/pflex.v1.Cluster/AddNode";
 
 /// A secured cluster with a single MDM, and its CA.
 struct Secured {
-    api: Api,
+    mdm: Mdm,
+    services: Services,
     signer: Signer,
     _dir: TempDir,
 }
@@ -62,16 +65,13 @@ impl Secured {
         group.bootstrap([(identity.node, node)].into()).await.unwrap();
         group.leader().wait_for(|view| view.is_leader).await.unwrap();
         let signer = Signer::self_signed(CLUSTER, 1).unwrap();
-        let shutdown = Shutdown::new();
-        let feed = MapFeed::start(group.clone(), shutdown.clone());
-        let about = (CLUSTER, Addresses::default());
+        let mdm = Mdm::start(&group, Addresses::default(), Limits::default(), Shutdown::new());
         let reporter = pflex_common::telemetry::logs::Reporter::new(
             Default::default(),
             String::new(),
             pflex_common::mdm::MdmClient::new("", Vec::new(), group.tls()),
         );
-        let api = Api::new(about, group, feed, Liveness::default(), Limits::default(), reporter, shutdown);
-        let secured = Self { api, signer, _dir: dir };
+        let secured = Self { services: Services::new(&mdm, reporter), mdm, signer, _dir: dir };
         let authority = proto::MakeAuthority {
             certificate: secured.signer.certificate().to_owned(),
             key: secured.signer.key(),
@@ -87,13 +87,22 @@ impl Secured {
         secured
     }
 
+    fn call(&self, caller: Caller) -> Call {
+        Call::new(&self.mdm, caller, None, None)
+    }
+
+    /// Returns a request as the middleware would admit it from the cluster's owner.
+    fn request<T>(&self, message: T) -> Request<T> {
+        self.mdm.own_call().request(message)
+    }
+
     async fn apply(&self, body: Body) {
         self.apply_backdated(0, body).await;
     }
 
     /// Applies a command dated `ago_ms` in the past, as if the cluster had been off since then; returns its revision.
     async fn apply_backdated(&self, ago_ms: u64, body: Body) -> u64 {
-        let outcome = self.api.group().propose(Command::internal(wall_ms() - ago_ms, body)).await.unwrap();
+        let outcome = self.mdm.group().propose(Command::internal(wall_ms() - ago_ms, body)).await.unwrap();
         assert_eq!(outcome.error(), None);
         outcome.revision
     }
@@ -111,7 +120,7 @@ impl Secured {
     fn admits_token(&self, token: &Bearer) -> Result<Caller, Status> {
         let mut headers = HeaderMap::new();
         headers.insert(bearer::AUTHORIZATION, token.header().parse().unwrap());
-        self.api.admit("/pflex.v1.Admin/ListVolumes", &headers, &Extensions::new())
+        self.services.admission.admit("/pflex.v1.Admin/ListVolumes", &headers, &Extensions::new())
     }
 
     /// Returns a TLS peer whose certificate names the cluster component `role` and `id`.
@@ -126,7 +135,7 @@ impl Secured {
     fn admits(&self, role: ProcessRole, id: u64, path: &str) -> Result<Caller, Status> {
         let mut extensions = Extensions::new();
         extensions.insert(self.peer(role, id));
-        self.api.admit(path, &HeaderMap::new(), &extensions)
+        self.services.admission.admit(path, &HeaderMap::new(), &extensions)
     }
 
     async fn record_mdm3(&self, removed: bool) {
@@ -158,7 +167,7 @@ async fn a_server_certificate_cannot_create_an_owner_login() {
     cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     let code = async |role| {
         let caller = cluster.admits(role, 1, "/pflex.v1.Users/CreateLoginCode")?;
-        caller.scope(cluster.api.create_login_code(Request::new(CreateLoginCodeRequest {}))).await
+        cluster.services.users.create_login_code(cluster.call(caller).request(CreateLoginCodeRequest {})).await
     };
     let refused = code(ProcessRole::Sds).await.unwrap_err();
     assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed), "{refused}");
@@ -191,7 +200,7 @@ async fn the_certificate_of_a_projects_client_is_confined_except_for_its_own_wor
     cluster.apply(Body::AssignProject(proto::AssignProject { project, kind, name })).await;
     let admit = |method: &str| cluster.admits(ProcessRole::Sdc, 1, &format!("/pflex.v1.{method}"));
     for (method, project) in [("Insight/Events", "shop"), ("Map/Watch", ""), ("Tokens/Issue", "")] {
-        assert_eq!(admit(method).unwrap().scope(async { Caller::project() }).await, project, "{method}");
+        assert_eq!(admit(method).unwrap().project(), project, "{method}");
     }
     assert_eq!(grpc_error_status::reason(&admit("Tokens/List").unwrap_err()), Some(Reason::NotAllowed));
 }
@@ -209,12 +218,12 @@ async fn only_an_mdm_or_a_server_of_the_cluster_can_supersede_an_mdm() {
     let certified =
         [(ProcessRole::Sdc, 1), (ProcessRole::Sds, 5), (ProcessRole::Mdm, 3)].map(|(role, id)| cluster.peer(role, id));
     for peer in certified.into_iter().chain([Peer::new(None, None)]) {
-        cluster.api.accept_supersession(&request, Some(&peer)).unwrap_err();
-        cluster.api.check_cluster("/pflex.v1.Discovery/Register", &headers, Some(&peer)).unwrap_err();
-        cluster.api.check_generation(0).unwrap();
+        cluster.services.admission.accept_supersession(&request, Some(&peer)).unwrap_err();
+        cluster.services.admission.check_cluster("/pflex.v1.Discovery/Register", &headers, Some(&peer)).unwrap_err();
+        cluster.mdm.check_generation(0).unwrap();
     }
-    cluster.api.accept_supersession(&request, Some(&cluster.peer(ProcessRole::Mdm, 4))).unwrap();
-    let refused = cluster.api.check_generation(0).unwrap_err();
+    cluster.services.admission.accept_supersession(&request, Some(&cluster.peer(ProcessRole::Mdm, 4))).unwrap();
+    let refused = cluster.mdm.check_generation(0).unwrap_err();
     assert_eq!(
         grpc_error_status::reason(&refused),
         Some(Reason::NotLeader),
@@ -238,7 +247,7 @@ async fn a_removed_mdm_is_unauthenticated_until_it_is_added_again() {
     cluster.apply(Body::CloseAccess(proto::CloseAccess { open: false })).await;
     // An MDM that is not a Raft member cannot re-add a removed MDM to the cluster either.
     let other = cluster.admits(ProcessRole::Mdm, 4, ADD_NODE).unwrap();
-    let refused = other.scope(async { cluster.api.check_may_add_member(3) }).await.unwrap_err();
+    let refused = cluster.services.cluster.check_may_add_member(&cluster.call(other), 3).unwrap_err();
     assert_eq!(grpc_error_status::reason(&refused), Some(Reason::NotAllowed));
     cluster.record_mdm3(false).await;
     cluster.admits(ProcessRole::Mdm, 3, ADD_NODE).unwrap();
@@ -253,7 +262,7 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
             proto::CreateJoinToken { part: proto::Part::Mdm.into(), hash, valid_ms: 60_000, ..Default::default() };
         cluster.apply(Body::CreateJoinToken(create)).await;
         let id =
-            cluster.api.read_local(|state| state.auth().all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
+            cluster.mdm.read_local(|state| state.auth().all_join_tokens().next_back().map(|token| token.id.0)).unwrap();
         JoinRequest {
             token: Bearer::new(id, secret).to_string(),
             kind: ComponentKind::Mdm.into(),
@@ -264,7 +273,7 @@ async fn concurrently_joining_mdms_get_distinct_ids() {
         }
     };
     let requests = [join_request([1; 32]).await, join_request([2; 32]).await, join_request([3; 32]).await]
-        .map(|join| cluster.api.join(Request::new(join)));
+        .map(|join| cluster.services.joining.join(cluster.request(join)));
     let joined = futures::future::join_all(requests).await;
     let mut ids: Vec<u64> = joined.into_iter().map(|reply| reply.unwrap().into_inner().id).collect();
     ids.sort_unstable();
@@ -278,12 +287,12 @@ async fn certificates_without_a_token_need_open_access_and_a_running_migration()
         let kind = ComponentKind::Mdm.into();
         let name = name.to_owned();
         let request = FollowRequest { kind, name, public_key, ..FollowRequest::default() };
-        let reply = cluster.api.follow(Request::new(request)).await?.into_inner();
+        let reply = cluster.services.joining.follow(cluster.request(request)).await?.into_inner();
         Ok::<_, Status>((reply.encryption(), reply.certificates))
     };
     let request_migration = async || {
         let request = EncryptRequest { wish: EncryptionWish::On.into() };
-        cluster.api.encrypt(Request::new(request)).await.unwrap().into_inner()
+        cluster.services.joining.encrypt(cluster.request(request)).await.unwrap().into_inner()
     };
     for requested in [false, true] {
         assert_eq!(poll_migration("mdm1", public_key()).await.unwrap(), (Encryption::None, None), "access is closed");
@@ -321,28 +330,21 @@ async fn a_server_cannot_send_heartbeats_or_reports_for_another_process() {
         let domain = "default".to_owned();
         cluster.apply(Body::CreateSds(proto::CreateSds { name, domain, ..Default::default() })).await;
     }
-    let mut liveness = LivenessClient::new(LivenessServer::new(cluster.api.clone()));
-    let as_sds1 = cluster.admits(ProcessRole::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap().scope(async {
-        let heartbeat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
-        let mut answers = liveness.beats(tokio_stream::once(heartbeat)).await.unwrap().into_inner();
-        let mut refusals = vec![answers.message().await.unwrap_err()];
-        for (kind, id, name) in
-            [(ComponentKind::Sds, 2, "sds2"), (ComponentKind::Sdc, 1, "sdc1"), (ComponentKind::Mdm, 1, "mdm1")]
-        {
-            let report = HealthReport {
-                kind: kind.into(),
-                id,
-                name: name.into(),
-                process_id: vec![2; 16],
-                ..Default::default()
-            };
-            refusals.push(liveness.report(report).await.unwrap_err());
-        }
-        let groups = ReportGroupsRequest { sds: "sds2".into(), ..Default::default() };
-        refusals.push(cluster.api.report_groups(Request::new(groups)).await.unwrap_err());
-        refusals
-    });
-    for refusal in as_sds1.await {
+    let call = cluster.call(cluster.admits(ProcessRole::Sds, 1, "/pflex.v1.Liveness/Beats").unwrap());
+    let mut liveness = LivenessClient::new(LivenessServer::new(cluster.services.heartbeats.clone()));
+    let heartbeat = Beat { sds_id: 2, process_id: vec![2; 16], ..Beat::default() };
+    let mut answers = liveness.beats(call.request(tokio_stream::once(heartbeat))).await.unwrap().into_inner();
+    let mut refusals = vec![answers.message().await.unwrap_err()];
+    for (kind, id, name) in
+        [(ComponentKind::Sds, 2, "sds2"), (ComponentKind::Sdc, 1, "sdc1"), (ComponentKind::Mdm, 1, "mdm1")]
+    {
+        let report =
+            HealthReport { kind: kind.into(), id, name: name.into(), process_id: vec![2; 16], ..Default::default() };
+        refusals.push(liveness.report(call.request(report)).await.unwrap_err());
+    }
+    let groups = ReportGroupsRequest { sds: "sds2".into(), ..Default::default() };
+    refusals.push(cluster.services.recovery.report_groups(call.request(groups)).await.unwrap_err());
+    for refusal in refusals {
         assert_eq!(grpc_error_status::reason(&refusal), Some(Reason::NotAllowed), "{refusal}");
     }
 }
@@ -355,9 +357,9 @@ async fn login_throttle_holds_against_concurrent_attempts_and_claimed_addresses(
         let user = "admin".into();
         let password = format!("guess number {n}");
         let address = format!("192.0.2.{n}");
-        let mut request = Request::new(LoginRequest { user, password, address, code: String::new() });
+        let mut request = cluster.request(LoginRequest { user, password, address, code: String::new() });
         request.extensions_mut().insert(cluster.peer(ProcessRole::Sdc, 1));
-        cluster.api.login(request)
+        cluster.services.users.login(request)
     });
     let answers = futures::future::join_all(attempts).await;
     let throttled =
@@ -378,7 +380,7 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
     };
     let reissue = async |certificate| {
         let request = ReissueRequest { certificate, hosts: vec!["node1.test".into()] };
-        let given = cluster.api.reissue(Request::new(request)).await?.into_inner();
+        let given = cluster.services.joining.reissue(cluster.request(request)).await?.into_inner();
         Ok::<_, Status>(LeafCertificate::from_pem(given.chain.as_bytes()).unwrap())
     };
     let is_refused = async |certificate, why: &str| {
@@ -388,7 +390,7 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
             "{refusal}"
         );
     };
-    cluster.api.join(Request::new(cluster.join_request(0, [1; 32], &key).await)).await.unwrap();
+    cluster.services.joining.join(cluster.request(cluster.join_request(0, [1; 32], &key).await)).await.unwrap();
     let leaf = reissue(expired(&cluster.signer, ProcessRole::Sdc, 1)).await.unwrap();
     assert!(leaf.is_valid_at(wall_ms()));
     assert_eq!(leaf.identity, Some(ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Sdc, id: 1 }));
@@ -399,7 +401,12 @@ async fn an_expired_certificate_is_reissued_only_for_the_current_key_of_a_curren
     for (role, id) in [(ProcessRole::Mdm, 3), (ProcessRole::Sds, 1), (ProcessRole::Sdc, 2), (ProcessRole::Mgmt, 1)] {
         is_refused(expired(&cluster.signer, role, id), "was removed").await;
     }
-    cluster.api.join(Request::new(cluster.join_request(0, [2; 32], &public_key()).await)).await.unwrap();
+    cluster
+        .services
+        .joining
+        .join(cluster.request(cluster.join_request(0, [2; 32], &public_key()).await))
+        .await
+        .unwrap();
     is_refused(expired(&cluster.signer, ProcessRole::Sdc, 1), "another key").await;
 }
 
@@ -409,12 +416,13 @@ async fn join_tokens_expire_while_the_cluster_is_off() {
     // A bearer token in the format of release 0.3.0, and one with an embedded lifetime.
     for secret in [[1; 32], bearer::with_lifetime([2; 32], HOUR_MS)] {
         let late = cluster.join_request(2 * HOUR_MS, secret, &public_key()).await;
-        let refusal = cluster.api.join(Request::new(late)).await.unwrap_err();
+        let refusal = cluster.services.joining.join(cluster.request(late)).await.unwrap_err();
         assert!(refusal.message().contains("this token has expired"), "{refusal}");
     }
     let in_time = cluster.join_request(HOUR_MS / 2, [3; 32], &public_key()).await;
-    cluster.api.join(Request::new(in_time)).await.unwrap();
-    let listed = cluster.api.list_tokens(Request::new(ListJoinTokensRequest { stale: false })).await.unwrap();
+    cluster.services.joining.join(cluster.request(in_time)).await.unwrap();
+    let listed =
+        cluster.services.joining.list_tokens(cluster.request(ListJoinTokensRequest { stale: false })).await.unwrap();
     let left: Vec<u64> = listed.into_inner().tokens.iter().map(|token| token.valid_ms).collect();
     assert!(matches!(left[..], [0, 0, ms] if (1..HOUR_MS * 2 / 3).contains(&ms)), "{left:?}");
 }
@@ -434,7 +442,7 @@ async fn keys_expire_while_the_cluster_is_off() {
         let key = Bearer::new(cluster.apply_backdated(2 * HOUR_MS, Body::CreateKey(create)).await, secret);
         assert_eq!(cluster.admits_token(&key).is_ok(), is_valid, "{name}");
     }
-    let listed = cluster.api.list_keys(Request::new(ListKeysRequest { stale: false })).await.unwrap();
+    let listed = cluster.services.users.list_keys(cluster.request(ListKeysRequest { stale: false })).await.unwrap();
     let names: Vec<String> = listed.into_inner().keys.into_iter().map(|key| key.name).collect();
     assert_eq!(names, ["longer", "unlimited"]);
 }
@@ -451,7 +459,7 @@ async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
         let id = cluster.apply_backdated(off_hours * HOUR_MS, Body::OpenLogin(open)).await;
         cluster.admits_token(&Bearer::new(id, access)).unwrap_err();
         let request = RefreshRequest { refresh_token: Bearer::new(id, refresh).to_string() };
-        let refreshed = cluster.api.refresh(Request::new(request)).await;
+        let refreshed = cluster.services.users.refresh(cluster.request(request)).await;
         assert_eq!(refreshed.is_ok(), continues, "after {off_hours} h");
         if let Ok(reply) = refreshed {
             cluster.admits_token(&reply.into_inner().access_token.parse().unwrap()).unwrap();
@@ -459,6 +467,30 @@ async fn logins_and_login_codes_expire_while_the_cluster_is_off() {
     }
     let create = proto::CreateLoginCode { user_id: 0, hash: bearer::hash(&[3; 32]).to_vec() };
     let code = Bearer::new(cluster.apply_backdated(HOUR_MS, Body::CreateLoginCode(create)).await, [3; 32]).to_string();
-    let refusal = cluster.api.login(Request::new(LoginRequest { code, ..Default::default() })).await.unwrap_err();
+    let refusal =
+        cluster.services.users.login(cluster.request(LoginRequest { code, ..Default::default() })).await.unwrap_err();
     assert!(refusal.message().contains("this token has expired"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_has_no_rights_that_its_call_lacks() {
+    let cluster = Secured::start().await;
+    let list = ListKeysRequest { stale: false };
+    let reason = |refusal: Status| grpc_error_status::reason(&refusal);
+    let without_caller = cluster.services.users.list_keys(Request::new(list)).await;
+    assert_eq!(reason(without_caller.unwrap_err()), Some(Reason::Internal));
+
+    // A handler that reads the whole cluster refuses a project even if admission did not, and in any task.
+    let member = ProcessIdentity { cluster: CLUSTER, role: ProcessRole::Sdc, id: 1 };
+    let identity = CallerIdentity::Process { member, name: "sdc1".into(), role: Role::Admin, project: "shop".into() };
+    let request = cluster.call(Caller { identity, address: String::new() }).request(list);
+    let users = cluster.services.users.clone();
+    let confined = tokio::spawn(async move { users.list_keys(request).await }).await.unwrap();
+    assert_eq!(reason(confined.unwrap_err()), Some(Reason::NotAllowed));
+
+    let late = Call::new(&cluster.mdm, Caller::THIS_MDM, Some(std::time::Instant::now()), None);
+    let refusal = cluster.services.users.list_keys(late.request(list)).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::DeadlineExceeded);
+    assert_eq!(reason(refusal), Some(Reason::DeadlinePassed));
+    cluster.services.users.list_keys(late.without_deadline().request(list)).await.unwrap();
 }

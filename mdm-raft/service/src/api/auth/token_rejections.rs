@@ -16,26 +16,40 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::Api;
+use crate::api::{Call, Mdm};
+
+/// Serves `RefusedTokens`.
+#[derive(Clone)]
+pub(crate) struct RefusedTokensService {
+    mdm: Mdm,
+}
+
+impl RefusedTokensService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+}
 
 #[tonic::async_trait]
-impl RefusedTokens for Api {
+impl RefusedTokens for RefusedTokensService {
     async fn note(&self, request: Request<NoteBadTokensRequest>) -> Result<Response<NoteBadTokensReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
+        call.check_caller_identity(ProcessRole::Sds, request.sds_id)?;
         let sources = request.sources.iter().map(to_log_form).collect::<Result<_, _>>()?;
         let note = proto::NoteBadTokens { sds_id: request.sds_id, sources };
-        self.propose(request.request, Body::NoteBadTokens(note)).await?;
+        call.propose(request.request, Body::NoteBadTokens(note)).await?;
         Ok(Response::new(NoteBadTokensReply {}))
     }
 
     async fn list(&self, request: Request<ListBadTokensRequest>) -> Result<Response<ListBadTokensReply>, Status> {
-        let (_, rows) = self
+        let call = &Call::of(&request)?;
+        let (_, rows) = call
             .read(request.into_inner().stale, |state| {
                 state.rejected_tokens_newest_first().into_iter().map(row).collect()
             })
             .await?;
-        Ok(Response::new(ListBadTokensReply { rows, log_time_ms: self.log_time().get() }))
+        Ok(Response::new(ListBadTokensReply { rows, log_time_ms: self.mdm.log_time().get() }))
     }
 }
 

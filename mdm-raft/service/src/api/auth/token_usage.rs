@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -23,7 +23,7 @@ use pflex_proto::{
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::Mdm;
 
 /// The pause after a batch, at least. Shorter than an attempt of a server of release 0.6.0.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -34,9 +34,12 @@ const PAUSE_PER_TOKEN: Duration = Duration::from_micros(200);
 
 type Outcome = Option<Result<(), Status>>;
 
-/// The usage that this MDM has yet to propose.
-#[derive(Default)]
-pub(super) struct TokenUsage(Mutex<Batches>);
+/// Collects the servers' reports of token usage, and proposes them in batches.
+#[derive(Clone)]
+pub(crate) struct TokenUsage {
+    mdm: Mdm,
+    batches: Arc<Mutex<Batches>>,
+}
 
 #[derive(Default)]
 struct Batches {
@@ -55,8 +58,64 @@ struct Batch {
 }
 
 impl TokenUsage {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), batches: Arc::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Batches> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.batches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a server's report, and returns once it is committed. A stopping server repeats nothing, so it sends no
+    /// request id, and is answered at once.
+    pub(super) async fn record(&self, report: AckTokensRequest) -> Result<(), Status> {
+        let sds = report.sds_id;
+        if report.uses.len() > MAX_BATCH {
+            return Err(grpc_error_status::status(
+                Reason::Invalid,
+                format!("a report may list at most {MAX_BATCH} tokens"),
+            ));
+        }
+        self.mdm.await_leader().await?;
+        // One bad report must not fail the batch of the others.
+        if self.mdm.read_local(|state| state.sds(SdsId(sds)).is_none()) {
+            self.mdm.require_caught_up_leader()?;
+            return Err(grpc_error_status::status(Reason::NotFound, format!("sds {sds}: no server has this id")));
+        }
+        if report.uses.is_empty() {
+            return Ok(());
+        }
+        let waits = report.request.is_some();
+        let mut outcome = {
+            let mut batches = self.lock();
+            let outcome = batches.add(report)?;
+            if !std::mem::replace(&mut batches.is_committing, true) {
+                let service = self.clone();
+                tokio::spawn(async move { service.mdm.shutdown().run_until_cancelled(service.commit_batches()).await });
+            }
+            outcome
+        };
+        if !waits {
+            return Ok(());
+        }
+        let outcome = self.mdm.shutdown().run_until_cancelled(outcome.wait_for(Option::is_some)).await;
+        let outcome = outcome.and_then(|outcome| outcome.ok()?);
+        outcome.unwrap_or_else(|| Err(grpc_error_status::status(Reason::UnknownOutcome, "this MDM is stopping")))
+    }
+
+    async fn commit_batches(&self) {
+        loop {
+            let Some(Batch { sds_id, uses, outcome }) = self.lock().take() else { return };
+            let uses: Vec<_> = uses.into_values().collect();
+            let commit = async {
+                for uses in uses.chunks(MAX_BATCH) {
+                    self.mdm.propose_own(Body::AckTokens(proto::AckTokens { sds_id, uses: uses.to_vec() })).await?;
+                }
+                Ok(())
+            };
+            outcome.send_replace(Some(commit.await));
+            tokio::time::sleep((PAUSE_PER_TOKEN * uses.len() as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        }
     }
 }
 
@@ -91,58 +150,6 @@ impl Batches {
     fn take(&mut self) -> Option<Batch> {
         self.is_committing = !self.next.uses.is_empty();
         self.is_committing.then(|| std::mem::take(&mut self.next))
-    }
-}
-
-/// Records a server's report, and returns once it is committed. A stopping server repeats nothing, so it sends no
-/// request id, and is answered at once.
-pub(super) async fn record(api: &Api, report: AckTokensRequest) -> Result<(), Status> {
-    let sds = report.sds_id;
-    if report.uses.len() > MAX_BATCH {
-        return Err(grpc_error_status::status(
-            Reason::Invalid,
-            format!("a report may list at most {MAX_BATCH} tokens"),
-        ));
-    }
-    api.await_leader().await?;
-    // One bad report must not fail the batch of the others.
-    if api.read_local(|state| state.sds(SdsId(sds)).is_none()) {
-        api.require_caught_up_leader()?;
-        return Err(grpc_error_status::status(Reason::NotFound, format!("sds {sds}: no server has this id")));
-    }
-    if report.uses.is_empty() {
-        return Ok(());
-    }
-    let waits = report.request.is_some();
-    let mut outcome = {
-        let mut batches = api.auth().token_usage.lock();
-        let outcome = batches.add(report)?;
-        if !std::mem::replace(&mut batches.is_committing, true) {
-            let api = api.clone();
-            tokio::spawn(async move { api.shutdown().run_until_cancelled(commit_batches(&api)).await });
-        }
-        outcome
-    };
-    if !waits {
-        return Ok(());
-    }
-    let outcome = api.shutdown().run_until_cancelled(outcome.wait_for(Option::is_some)).await;
-    let outcome = outcome.and_then(|outcome| outcome.ok()?);
-    outcome.unwrap_or_else(|| Err(grpc_error_status::status(Reason::UnknownOutcome, "this MDM is stopping")))
-}
-
-async fn commit_batches(api: &Api) {
-    loop {
-        let Some(Batch { sds_id, uses, outcome }) = api.auth().token_usage.lock().take() else { return };
-        let uses: Vec<_> = uses.into_values().collect();
-        let commit = async {
-            for uses in uses.chunks(MAX_BATCH) {
-                api.propose(None, Body::AckTokens(proto::AckTokens { sds_id, uses: uses.to_vec() })).await?;
-            }
-            Ok(())
-        };
-        outcome.send_replace(Some(commit.await));
-        tokio::time::sleep((PAUSE_PER_TOKEN * uses.len() as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
     }
 }
 

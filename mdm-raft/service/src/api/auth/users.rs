@@ -1,6 +1,11 @@
 //! The `Users` service: logins, users and API keys (`proto/pflex/users.proto`).
 
-use std::{collections::BTreeMap, net::IpAddr, time::Instant};
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Instant,
+};
 
 use pflex_common::{clock::wall_ms, net::Peer};
 use pflex_mdm_core::{
@@ -25,24 +30,34 @@ use ring::hmac;
 use tonic::{Request, Response, Status};
 
 use super::{
-    access_control::{Caller, CallerIdentity, credential_error_text},
+    access_control::credential_error_text,
+    caller::{Caller, CallerIdentity},
+    login_throttle::LoginThrottle,
     password_hashing,
 };
-use crate::api::{Api, error, shares::Holder};
+use crate::api::{Call, Mdm, error, shares::Holder};
+
+/// Serves `Users`.
+#[derive(Clone)]
+pub(crate) struct UsersService {
+    mdm: Mdm,
+    throttle: Arc<Mutex<LoginThrottle>>,
+}
 
 #[tonic::async_trait]
-impl Users for Api {
+impl Users for UsersService {
     async fn login(&self, request: Request<pb::LoginRequest>) -> Reply<pb::LoginReply> {
+        let call = &Call::of(&request)?;
         let peer = request.extensions().get::<Peer>().cloned();
         let pb::LoginRequest { user, password, code, address } = request.into_inner();
         let claimed = address.parse().ok().filter(|_| peer.as_ref().is_some_and(Peer::may_be_a_console));
         let address: Option<IpAddr> = claimed.or_else(|| peer.as_ref().and_then(Peer::address));
         let from = address.map_or_else(|| "nowhere".to_owned(), |address| address.to_string());
         // Only the leader has the login throttling state and can create a login.
-        self.require_caught_up_leader()?;
+        self.mdm.require_caught_up_leader()?;
         let (authenticated, code_id) = if code.is_empty() {
             self.check_login_throttle(&user, address)?;
-            let found = self.read_local(|state| {
+            let found = self.mdm.read_local(|state| {
                 let user = state.auth().user_by_name(&user)?;
                 Some((user.clone(), state.auth().password_of(user.id)?.to_owned()))
             });
@@ -53,14 +68,14 @@ impl Users for Api {
             let Some(found) = found.filter(|found| is_match && !found.disabled) else {
                 self.login_throttle().record_failure(&user, address, Instant::now());
                 let who = format!("{} from {from}", pflex_common::registration::quoted(&user));
-                return Err(
-                    self.audit_denial(&who, grpc_error_status::status(Reason::NotLoggedIn, "wrong user or password"))
-                );
+                return Err(self
+                    .mdm
+                    .audit_denial(&who, grpc_error_status::status(Reason::NotLoggedIn, "wrong user or password")));
             };
             self.login_throttle().record_success(&user, address);
             ((found.name, found.role, Some(found.id), found.project), 0)
         } else {
-            let issuer = self.authenticate_secret(&code, |state, id, hash, now| {
+            let issuer = self.authenticate_secret(call, &code, |state, id, hash, now| {
                 state.auth().authenticate_login_code(id, hash, now)
             })?;
             let code_id = issuer.credential.0;
@@ -76,7 +91,7 @@ impl Users for Api {
             code_id,
             from,
         });
-        let id = created_id(self.propose(None, body).await?)?;
+        let id = created_id(call.propose(None, body).await?)?;
         Ok(Response::new(pb::LoginReply {
             access_token: Bearer::new(id, access).to_string(),
             access_ms: ACCESS_TOKEN_MS,
@@ -89,9 +104,10 @@ impl Users for Api {
     }
 
     async fn refresh(&self, request: Request<pb::RefreshRequest>) -> Reply<pb::LoginReply> {
-        self.require_caught_up_leader()?;
+        let call = &Call::of(&request)?;
+        self.mdm.require_caught_up_leader()?;
         let token = request.into_inner().refresh_token;
-        let authenticated = self.authenticate_secret(&token, |state, id, hash, now| {
+        let authenticated = self.authenticate_secret(call, &token, |state, id, hash, now| {
             state.auth().authenticate_refresh_token(id, hash, now)
         })?;
         // A bearer token's lifetime counts from the creation of its credential, which here is the login.
@@ -99,7 +115,7 @@ impl Users for Api {
         let id = authenticated.credential.0;
         let access = bearer::with_lifetime(rand::random(), age_ms + ACCESS_TOKEN_MS);
         let body = proto::RefreshLogin { id, access_hash: bearer::hash(&access).to_vec() };
-        self.propose(None, Body::RefreshLogin(body)).await?;
+        call.propose(None, Body::RefreshLogin(body)).await?;
         Ok(Response::new(pb::LoginReply {
             access_token: Bearer::new(id, access).to_string(),
             access_ms: ACCESS_TOKEN_MS,
@@ -112,17 +128,18 @@ impl Users for Api {
     }
 
     async fn logout(&self, request: Request<pb::LogoutRequest>) -> Reply<pb::LogoutReply> {
+        let call = &Call::of(&request)?;
         let pb::LogoutRequest { refresh_token, user } = request.into_inner();
-        self.require_caught_up_leader()?;
-        let caller = Caller::current();
+        self.mdm.require_caught_up_leader()?;
+        let caller = call.caller();
         let end = if !user.is_empty() {
             let target = self.user_named(&user)?;
             if caller.user() != Some(target.id) {
-                self.require_admin(&caller)?;
+                self.require_admin(caller)?;
             }
             proto::EndLogins { id: 0, user_id: target.id.0 }
         } else if !refresh_token.is_empty() {
-            let authenticated = self.authenticate_secret(&refresh_token, |state, id, hash, now| {
+            let authenticated = self.authenticate_secret(call, &refresh_token, |state, id, hash, now| {
                 state.auth().authenticate_refresh_token(id, hash, now)
             })?;
             proto::EndLogins { id: authenticated.credential.0, user_id: 0 }
@@ -134,7 +151,7 @@ impl Users for Api {
                 "the request names no user and carries no login token",
             ));
         };
-        match self.propose(None, Body::EndLogins(end)).await? {
+        match call.propose(None, Body::EndLogins(end)).await? {
             (_, Answer::Done(done)) => {
                 Ok(Response::new(pb::LogoutReply { ended: u32::try_from(done.id).unwrap_or(u32::MAX) }))
             }
@@ -142,14 +159,15 @@ impl Users for Api {
         }
     }
 
-    async fn who_am_i(&self, _: Request<pb::WhoAmIRequest>) -> Reply<pb::WhoAmIReply> {
+    async fn who_am_i(&self, request: Request<pb::WhoAmIRequest>) -> Reply<pb::WhoAmIReply> {
+        let call = &Call::of(&request)?;
         // A lagging MDM would report a user who has just logged in as unauthenticated.
-        self.require_caught_up_leader()?;
-        let caller = Caller::current();
-        let now = self.log_time();
-        let open = !self.read_local(|state| state.auth().requires_authentication());
+        self.mdm.require_caught_up_leader()?;
+        let caller = call.caller();
+        let now = self.mdm.log_time();
+        let open = !self.mdm.read_local(|state| state.auth().requires_authentication());
         let role = caller.role().map_or(pb::UserRole::Unspecified, Role::to_message).into();
-        let (name, access_ms) = match caller.identity {
+        let (name, access_ms) = match caller.identity.clone() {
             CallerIdentity::Bearer(authenticated) => {
                 (authenticated.name, authenticated.until.map_or(0, |until| remaining_ms(until, now)))
             }
@@ -158,15 +176,16 @@ impl Users for Api {
             CallerIdentity::OpenAccess => ("anybody".to_owned(), 0),
             CallerIdentity::Unauthenticated => ("stranger".to_owned(), 0),
         };
-        Ok(Response::new(pb::WhoAmIReply { name, role, access_ms, open, project: Caller::project() }))
+        Ok(Response::new(pb::WhoAmIReply { name, role, access_ms, open, project: call.project().to_owned() }))
     }
 
-    async fn create_login_code(&self, _: Request<pb::CreateLoginCodeRequest>) -> Reply<pb::CreateLoginCodeReply> {
-        let caller = Caller::current();
+    async fn create_login_code(&self, request: Request<pb::CreateLoginCodeRequest>) -> Reply<pb::CreateLoginCodeReply> {
+        let call = &Call::of(&request)?;
+        let caller = call.caller();
         // An API key may have a lower role than its user, but a login with a code that it creates would get the user's
         // full role.
         if let CallerIdentity::Bearer(authenticated) = &caller.identity
-            && self.read_local(|state| state.auth().is_api_key(authenticated.credential))
+            && self.mdm.read_local(|state| state.auth().is_api_key(authenticated.credential))
         {
             return Err(grpc_error_status::status(
                 Reason::NotAllowed,
@@ -174,20 +193,21 @@ impl Users for Api {
             ));
         }
         let user =
-            caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
-        self.check_credential_share(&caller)?;
+            caller.credential_owner().map_err(|refusal| self.mdm.audit_denial(&caller.name(String::new()), refusal))?;
+        self.check_credential_share(caller)?;
         let secret = rand::random::<[u8; 32]>();
         let user_id = user_id_or_zero(user);
         let hash = bearer::hash(&secret).to_vec();
         let body = Body::CreateLoginCode(proto::CreateLoginCode { user_id, hash });
-        let id = created_id(self.propose(None, body).await?)?;
+        let id = created_id(call.propose(None, body).await?)?;
         let code = Bearer::new(id, secret).to_string();
         Ok(Response::new(pb::CreateLoginCodeReply { code, valid_ms: LOGIN_CODE_MS }))
     }
 
     async fn list_users(&self, request: Request<pb::ListUsersRequest>) -> Reply<pb::ListUsersReply> {
-        let now = self.log_time();
-        let (_, users) = self
+        let call = &Call::of(&request)?;
+        let now = self.mdm.log_time();
+        let (_, users) = call
             .read(request.into_inner().stale, |state| {
                 let mut counts: BTreeMap<UserId, [u32; 2]> = BTreeMap::new();
                 for credential in unexpired(state, now) {
@@ -210,15 +230,16 @@ impl Users for Api {
     }
 
     async fn create_user(&self, request: Request<pb::CreateUserRequest>) -> Reply<pb::UserRow> {
+        let call = &Call::of(&request)?;
         let pb::CreateUserRequest { request, name, password, role, project } = request.into_inner();
-        let salt = self.derive_secret(request, "password")?;
+        let salt = self.mdm.derive_secret(request, "password")?;
         let password_hash = password_hashing::hash(
             password,
             salt[..16].try_into().expect("32 bytes"),
-            &self.read_local(|state| state.settings()),
+            &self.mdm.read_local(|state| state.settings()),
         )
         .await?;
-        self.propose_once(
+        call.propose_once(
             request,
             Body::CreateUser(proto::CreateUser { name: name.clone(), role, password_hash, project }),
         )
@@ -227,22 +248,23 @@ impl Users for Api {
     }
 
     async fn change_user(&self, request: Request<pb::ChangeUserRequest>) -> Reply<pb::UserRow> {
+        let call = &Call::of(&request)?;
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ChangeUserRequest { request, name, password, role, disabled, old_password, project } =
             request.into_inner();
-        let caller = Caller::current();
+        let caller = call.caller();
         let user = self.user_named(&name)?;
         if caller.role() != Some(Role::Admin) {
             if caller.user() != Some(user.id) || role.is_some() || disabled.is_some() || project.is_some() {
-                self.require_admin(&caller)?;
+                self.require_admin(caller)?;
             }
-            let stored = self.read_local(|state| state.auth().password_of(user.id).map(ToOwned::to_owned));
+            let stored = self.mdm.read_local(|state| state.auth().password_of(user.id).map(ToOwned::to_owned));
             let is_match = self.verify_password(caller.holder(), old_password, stored).await?;
             // Throttle here too, so that a stolen login cannot be used to brute-force the password.
             self.check_login_throttle(&user.name, address)?;
             if !is_match {
                 self.login_throttle().record_failure(&user.name, address, Instant::now());
-                return Err(self.audit_denial(
+                return Err(self.mdm.audit_denial(
                     &caller.name(String::new()),
                     grpc_error_status::status(Reason::NotAllowed, "wrong old password"),
                 ));
@@ -251,47 +273,50 @@ impl Users for Api {
         }
         let password_hash = match password {
             Some(password) => {
-                let _share = self.shares().password_checks.take(caller.holder().as_ref())?;
-                let salt = self.derive_secret(request, "password")?;
+                let _share = self.mdm.shares().password_checks.take(caller.holder().as_ref())?;
+                let salt = self.mdm.derive_secret(request, "password")?;
                 password_hashing::hash(
                     password,
                     salt[..16].try_into().expect("32 bytes"),
-                    &self.read_local(|state| state.settings()),
+                    &self.mdm.read_local(|state| state.settings()),
                 )
                 .await?
             }
             None => String::new(),
         };
         let change = proto::ChangeUser { name: name.clone(), role, disabled, password_hash, project };
-        self.propose_once(request, Body::ChangeUser(change)).await?;
+        call.propose_once(request, Body::ChangeUser(change)).await?;
         self.user_named(&name).map(|user| Response::new(row(&user, [0; 2])))
     }
 
     async fn delete_user(&self, request: Request<pb::DeleteUserRequest>) -> Reply<pb::DeleteUserReply> {
+        let call = &Call::of(&request)?;
         let pb::DeleteUserRequest { request, name } = request.into_inner();
-        self.propose_once(request, Body::DeleteUser(proto::DeleteUser { name })).await?;
+        call.propose_once(request, Body::DeleteUser(proto::DeleteUser { name })).await?;
         Ok(Response::new(pb::DeleteUserReply {}))
     }
 
     async fn create_key(&self, request: Request<pb::CreateKeyRequest>) -> Reply<pb::CreateKeyReply> {
+        let call = &Call::of(&request)?;
         let pb::CreateKeyRequest { request, name, role, valid_ms, shared, project } = request.into_inner();
-        let caller = Caller::current();
+        let caller = call.caller();
         let user =
-            caller.credential_owner().map_err(|refusal| self.audit_denial(&caller.name(String::new()), refusal))?;
+            caller.credential_owner().map_err(|refusal| self.mdm.audit_denial(&caller.name(String::new()), refusal))?;
         // The retry of the request that has filled the share must get its key.
         let stored = |id: RequestId| {
-            self.read_local(|state| state.sessions().stored_outcome(id.client_id.into(), id.sequence.into()).is_some())
+            self.mdm
+                .read_local(|state| state.sessions().stored_outcome(id.client_id.into(), id.sequence.into()).is_some())
         };
         if !request.is_some_and(stored) {
-            self.check_credential_share(&caller)?;
+            self.check_credential_share(caller)?;
         }
-        let secret = self.derive_secret(request, "key")?;
+        let secret = self.mdm.derive_secret(request, "key")?;
         let secret = if valid_ms == 0 { secret } else { bearer::with_lifetime(secret, valid_ms) };
         // The state machine knows only log time (the Raft log's clock, which stops during an outage). An API key that
         // has expired by the wall clock alone would keep its name reserved.
-        let now = self.log_time();
-        if self.read_local(|state| is_expired_key(state, &name, now)) {
-            self.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
+        let now = self.mdm.log_time();
+        if self.mdm.read_local(|state| is_expired_key(state, &name, now)) {
+            call.propose(None, Body::DeleteKey(proto::DeleteKey { name: name.clone() })).await?;
         }
         let user_id = user_id_or_zero(user.filter(|_| !shared && project.is_empty()));
         let body = Body::CreateKey(proto::CreateKey {
@@ -302,13 +327,14 @@ impl Users for Api {
             valid_ms,
             project,
         });
-        let id = created_id(self.propose_once(request, body).await?)?;
+        let id = created_id(call.propose_once(request, body).await?)?;
         Ok(Response::new(pb::CreateKeyReply { key: Bearer::new(id, secret).to_string() }))
     }
 
     async fn list_keys(&self, request: Request<pb::ListKeysRequest>) -> Reply<pb::ListKeysReply> {
-        let now = self.log_time();
-        let (_, keys) = self
+        let call = &Call::of(&request)?;
+        let now = self.mdm.log_time();
+        let (_, keys) = call
             .read(request.into_inner().stale, |state| {
                 let owner = |key: &Credential| state.auth().all_users().find(|user| Some(user.id) == key.user);
                 unexpired(state, now).filter_map(|key| key_row(state, key, owner(key), now)).collect()
@@ -318,19 +344,21 @@ impl Users for Api {
     }
 
     async fn delete_key(&self, request: Request<pb::DeleteKeyRequest>) -> Reply<pb::DeleteKeyReply> {
+        let call = &Call::of(&request)?;
         let pb::DeleteKeyRequest { request, name } = request.into_inner();
-        self.propose_once(request, Body::DeleteKey(proto::DeleteKey { name })).await?;
+        call.propose_once(request, Body::DeleteKey(proto::DeleteKey { name })).await?;
         Ok(Response::new(pb::DeleteKeyReply {}))
     }
 
     async fn set_access(&self, request: Request<pb::SetAccessRequest>) -> Reply<pb::SetAccessReply> {
+        let call = &Call::of(&request)?;
         let is_cluster_process = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
         let pb::SetAccessRequest { request, open, dry_run } = request.into_inner();
-        let (_, (was_open, shut_out)) = self
+        let (_, (was_open, shut_out)) = call
             .read(false, |state| (!state.auth().requires_authentication(), state.auth().remote_components()))
             .await?;
         // When TLS is required, remote processes are authenticated by certificate and none is locked out.
-        let shut_out = if open || self.group().tls().is_required() { Vec::new() } else { shut_out };
+        let shut_out = if open || self.mdm.group().tls().is_required() { Vec::new() } else { shut_out };
         if !dry_run {
             if let Some(first) = shut_out.first() {
                 let what = format!(
@@ -340,37 +368,41 @@ impl Users for Api {
                 );
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
-            if !open && !is_cluster_process && !matches!(Caller::current().identity, CallerIdentity::Bearer(_)) {
+            if !open && !is_cluster_process && !matches!(call.caller().identity, CallerIdentity::Bearer(_)) {
                 let what = "requiring authentication would lock out this caller; log in first, or run the command \
                      on an MDM's host as the user who runs that MDM";
                 return Err(grpc_error_status::status(Reason::Precondition, what));
             }
-            self.propose_once(request, Body::CloseAccess(proto::CloseAccess { open })).await?;
+            call.propose_once(request, Body::CloseAccess(proto::CloseAccess { open })).await?;
         }
         Ok(Response::new(pb::SetAccessReply { was_open, shut_out }))
     }
 }
 
-impl Api {
+impl UsersService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), throttle: Arc::default() }
+    }
+
     async fn verify_password(
         &self,
         holder: Option<Holder>,
         password: String,
         stored: Option<String>,
     ) -> Result<bool, Status> {
-        let _share = self.shares().password_checks.take(holder.as_ref())?;
+        let _share = self.mdm.shares().password_checks.take(holder.as_ref())?;
         password_hashing::verify(password, stored).await
     }
 
     /// Refuses a further login code or API key of a user who has a share of all credentials. Logins need no check: a
     /// user has only a few.
     fn check_credential_share(&self, caller: &Caller) -> Result<(), Status> {
-        let (Some(holder), user, now) = (caller.holder(), caller.user(), self.log_time()) else { return Ok(()) };
-        let (held, total) = self.read_local(|state| {
+        let (Some(holder), user, now) = (caller.holder(), caller.user(), self.mdm.log_time()) else { return Ok(()) };
+        let (held, total) = self.mdm.read_local(|state| {
             let credentials = state.auth().unexpired_credentials(now);
             credentials.fold((0, 0), |(held, total), one| (held + usize::from(one.user == user), total + 1))
         });
-        self.shares().credentials.check_rows(&holder, held, total).map_err(|why| {
+        self.mdm.shares().credentials.check_rows(&holder, held, total).map_err(|why| {
             let what = format!("{why}; delete unused API keys, or wait until login codes expire");
             grpc_error_status::status(Reason::LimitReached, what)
         })
@@ -389,18 +421,19 @@ impl Api {
     /// Authenticates a bearer token that came in the request body rather than in the metadata.
     fn authenticate_secret(
         &self,
+        call: &Call,
         token: &str,
         authenticate: impl FnOnce(&State, CredentialId, TokenHash, LogTime) -> Result<AuthenticatedCaller, BearerRejection>,
     ) -> Result<AuthenticatedCaller, Status> {
         let refused = |what: String| {
-            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotLoggedIn, what))
+            self.mdm.audit_denial(&call.caller().address, grpc_error_status::status(Reason::NotLoggedIn, what))
         };
         let bearer: Bearer = token.parse().map_err(|error: bearer::ParseBearerError| refused(error.to_string()))?;
         let id = CredentialId(bearer.id());
         let hash = TokenHash(bearer.hash());
-        let now = self.log_time();
-        let authenticated = match self.read_local(|state| authenticate(state, id, hash, now)) {
-            Ok(_) if self.has_expired_by_wall_clock(&bearer) => Err(BearerRejection::Expired),
+        let now = self.mdm.log_time();
+        let authenticated = match self.mdm.read_local(|state| authenticate(state, id, hash, now)) {
+            Ok(_) if self.mdm.has_expired_by_wall_clock(&bearer) => Err(BearerRejection::Expired),
             authenticated => authenticated,
         };
         authenticated.map_err(|rejection| refused(credential_error_text(rejection).to_owned()))
@@ -410,16 +443,24 @@ impl Api {
         if caller.role() == Some(Role::Admin) {
             return Ok(());
         }
-        Err(self.audit_denial(
+        Err(self.mdm.audit_denial(
             &caller.name(String::new()),
             grpc_error_status::status(Reason::NotAllowed, "this requires the admin role"),
         ))
     }
 
     fn user_named(&self, name: &str) -> Result<User, Status> {
-        self.read_local(|state| state.auth().user_by_name(name).cloned()).ok_or_else(|| error::not_found("user", name))
+        self.mdm
+            .read_local(|state| state.auth().user_by_name(name).cloned())
+            .ok_or_else(|| error::not_found("user", name))
     }
 
+    fn login_throttle(&self) -> MutexGuard<'_, LoginThrottle> {
+        self.throttle.lock().expect("no code panics while it holds this lock")
+    }
+}
+
+impl Mdm {
     /// Derives a secret of 32 unpredictable bytes that are the same on a retry, so that the reply matches what the
     /// first attempt stored. Another MDM derives different bytes, and the state machine then rejects the request id as
     /// already used. Without a request id, each call gets new bytes.

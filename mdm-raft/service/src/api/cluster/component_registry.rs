@@ -19,16 +19,23 @@ use tonic::{Request, Response, Status};
 
 use super::loopback::RegistrationOrigin;
 use crate::{
-    api::{Api, convert, error},
+    api::{Call, Mdm, convert, error},
     liveness::ProcessStatus,
 };
 
+/// Serves `Discovery`.
+#[derive(Clone)]
+pub(crate) struct DiscoveryService {
+    mdm: Mdm,
+}
+
 #[tonic::async_trait]
-impl Discovery for Api {
+impl Discovery for DiscoveryService {
     async fn register(&self, request: Request<RegisterRequest>) -> Result<Response<RegisterReply>, Status> {
+        let call = &Call::of(&request)?;
         let endpoints = request.extensions().get::<Peer>().and_then(Peer::socket_addresses);
         let request = request.into_inner();
-        let ours = self.cluster();
+        let ours = self.mdm.cluster();
         if !request.cluster_id.is_empty() && request.cluster_id != ours.as_bytes() {
             let what = format!(
                 "cannot register {}: its store belongs to another cluster; this is cluster {ours}; check its MDM \
@@ -37,10 +44,10 @@ impl Discovery for Api {
             );
             return Err(grpc_error_status::status(Reason::WrongCluster, what));
         }
-        self.check_generation(request.cluster_generation)?;
-        self.check_registration_identity(request.kind(), &request.name)?;
+        self.mdm.check_generation(request.cluster_generation)?;
+        call.check_registration_identity(request.kind(), &request.name)?;
         if let Some(addresses) = request.addresses.as_ref().filter(|_| request.kind() == ComponentKind::Sds) {
-            let mdms = self.group().members().get().apis;
+            let mdms = self.mdm.group().members().get().apis;
             if let Some(why) =
                 (RegistrationOrigin { endpoints, mdms: &mdms }).rejection_reason(&request.name, &addresses.data)
             {
@@ -49,15 +56,15 @@ impl Discovery for Api {
         }
         if request.kind() == ComponentKind::Sds {
             // Only the Raft leader receives the servers' heartbeats, which reveal a duplicate server.
-            self.await_leader().await?;
+            self.mdm.await_leader().await?;
             // Also an introduction, so that the server does not open its devices.
-            if let Some(why) = self.read_local(|state| state.verification().server_refusal(&request.version)) {
+            if let Some(why) = self.mdm.read_local(|state| state.verification().server_refusal(&request.version)) {
                 return Err(grpc_error_status::status(Reason::Precondition, format!("sds {}: {why}", request.name)));
             }
             self.reject_duplicate_server(&request)?;
         }
         if request.introduce {
-            return self.introduce(&request).await.map(Response::new);
+            return self.introduce(call, &request).await.map(Response::new);
         }
         if request.kind() == ComponentKind::Mdm && !self.is_member_name(&request.name) {
             let what =
@@ -66,11 +73,11 @@ impl Discovery for Api {
         }
         let invalid = |why| grpc_error_status::status(Reason::Invalid, format!("{}: {why}", request.name));
         let networks = HostAddresses::parse(&request.networks).map_err(invalid)?.to_texts();
-        let follows_layers = request.follows_layers && self.members().all_members_support_layers().await;
-        let is_new_generation = (1..self.group().generation().get()).contains(&request.cluster_generation);
-        let followed_former_mdms = is_new_generation && self.followed_former_mdms(request.followed_ms_ago);
+        let follows_layers = request.follows_layers && self.mdm.members().all_members_support_layers().await;
+        let is_new_generation = (1..self.mdm.group().generation().get()).contains(&request.cluster_generation);
+        let followed_former_mdms = is_new_generation && self.mdm.followed_former_mdms(request.followed_ms_ago);
         let is_client = request.kind() == ComponentKind::Sdc;
-        let skipped = if is_client { skipped_registrations(self, &request).await? } else { None };
+        let skipped = if is_client { self.skipped_registrations(call, &request).await? } else { None };
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects an invalid
         // kind.
         let body = Body::RegisterComponent(proto::RegisterComponent {
@@ -101,10 +108,10 @@ impl Discovery for Api {
                 })
                 .collect(),
         });
-        let (revision, answer) = match self.propose(request.request, body).await {
+        let (revision, answer) = match call.propose(request.request, body).await {
             // The leader decides some fields for each attempt, so a retry may look like another request.
             Err(refusal) if grpc_error_status::reason(&refusal) == Some(Reason::Invalid) => {
-                self.read_local(|state| earlier_registration(state, request.request?)).ok_or(refusal)?
+                self.mdm.read_local(|state| earlier_registration(state, request.request?)).ok_or(refusal)?
             }
             proposed => proposed?,
         };
@@ -113,10 +120,10 @@ impl Discovery for Api {
             cluster_id: ours.as_bytes().to_vec(),
             id: registered.id,
             device_ids: registered.device_ids,
-            cluster_generation: self.read_local(|state| state.cluster().map_or(0, |c| c.generation.get())),
+            cluster_generation: self.mdm.read_local(|state| state.cluster().map_or(0, |c| c.generation.get())),
             revision: revision.get(),
             registrations: registered.registrations,
-            recovering: self.read_local(State::is_recovering),
+            recovering: self.mdm.read_local(State::is_recovering),
             awaited: false,
             devices: Vec::new(),
             removed_below: 0,
@@ -127,21 +134,26 @@ impl Discovery for Api {
     }
 
     async fn topology(&self, request: Request<TopologyRequest>) -> Result<Response<TopologyReply>, Status> {
-        let soft_state = self.soft_state();
+        let call = &Call::of(&request)?;
+        let soft_state = self.mdm.soft_state();
         let (revision, components) =
-            self.read(request.into_inner().stale, |state| convert::components(state, &soft_state)).await?;
+            call.read(request.into_inner().stale, |state| convert::components(state, &soft_state)).await?;
         Ok(Response::new(TopologyReply {
-            cluster_id: self.cluster().as_bytes().to_vec(),
+            cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             revision: revision.get(),
             components,
         }))
     }
 }
 
-impl Api {
+impl DiscoveryService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+
     /// Returns whether `name` is a Raft member. A removed MDM must not register again.
     fn is_member_name(&self, name: &str) -> bool {
-        self.group().status().members.keys().any(|id| format!("mdm{id}") == name)
+        self.mdm.group().status().members.keys().any(|id| format!("mdm{id}") == name)
     }
 
     /// Refuses a second server that registers under the name of a live one: it is a clone or has the same
@@ -150,7 +162,7 @@ impl Api {
     /// the successor.
     fn reject_duplicate_server(&self, request: &RegisterRequest) -> Result<(), Status> {
         let name = request.name.as_str();
-        let known = self.read_local(|state| {
+        let known = self.mdm.read_local(|state| {
             let sds = state.sds_registering_as(name)?;
             let registered = sds.registration.as_ref()?;
             let other = registered.process.as_bytes() != request.process_id.as_slice() && !registered.is_void();
@@ -160,7 +172,7 @@ impl Api {
         });
         let Some((sds, alive, process, address, settings)) = known else { return Ok(()) };
         let same_address = request.addresses.as_ref().is_some_and(|own| own.control == address);
-        let what = match self.liveness().process_status(&settings, sds, process) {
+        let what = match self.mdm.liveness().process_status(&settings, sds, process) {
             ProcessStatus::Alive(silence) => format!(
                 "is already active at {address} (last heartbeat {} ago), so this one is a clone or has a \
                      duplicate name; give it its own name and devices, or stop the other server first to replace \
@@ -177,10 +189,10 @@ impl Api {
 
     /// Returns the id and cluster of an SDS or SDC without changing the state. The SDS has not opened its devices yet;
     /// registering without them would drop it from every PG although its replicas may be intact (safety rule S2).
-    async fn introduce(&self, request: &RegisterRequest) -> Result<RegisterReply, Status> {
+    async fn introduce(&self, call: &Call, request: &RegisterRequest) -> Result<RegisterReply, Status> {
         let kind = request.kind();
         let name = request.name.as_str();
-        let journals = self.liveness().journals();
+        let journals = self.mdm.liveness().journals();
         let find = |state: &State| {
             let cluster = state.cluster()?;
             let generation = (cluster.generation.get(), cluster.recovering);
@@ -234,12 +246,12 @@ impl Api {
             }
         };
         // Linearizable: a stale read could miss a newly created SDS or return a removed one.
-        let (revision, found) = self.read(false, find).await?;
+        let (revision, found) = call.read(false, find).await?;
         let ((cluster_generation, recovering), (removed_below, removed_above), known, other_device_ids) =
             found.ok_or_else(error::not_bootstrapped)?;
         let (id, registrations, awaited, devices) = known.ok_or_else(|| error::not_found(kind, name))?;
         Ok(RegisterReply {
-            cluster_id: self.cluster().as_bytes().to_vec(),
+            cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             id,
             device_ids: Vec::new(),
             cluster_generation,
@@ -254,16 +266,16 @@ impl Api {
             knows_networks: true,
         })
     }
-}
 
-/// The client's own count is no lower bound: its directory may be new, or an old copy.
-async fn skipped_registrations(api: &Api, request: &RegisterRequest) -> Result<Option<u64>, Status> {
-    let find = |state: &State| {
-        let recovery = state.recovery();
-        (recovery.may_have_forgotten_restores(), recovery.count_above_forgotten_registrations(&request.name))
-    };
-    let (_, (is_unsure, skipped)) = api.read(false, find).await?;
-    if is_unsure { Err(awaits_first_server(&request.name)) } else { Ok(skipped) }
+    /// The client's own count is no lower bound: its directory may be new, or an old copy.
+    async fn skipped_registrations(&self, call: &Call, request: &RegisterRequest) -> Result<Option<u64>, Status> {
+        let find = |state: &State| {
+            let recovery = state.recovery();
+            (recovery.may_have_forgotten_restores(), recovery.count_above_forgotten_registrations(&request.name))
+        };
+        let (_, (is_unsure, skipped)) = call.read(false, find).await?;
+        if is_unsure { Err(awaits_first_server(&request.name)) } else { Ok(skipped) }
+    }
 }
 
 /// Refuses a new client or NVMe host whose id an earlier restore of the same backup may have given to another.

@@ -10,7 +10,7 @@ use pflex_common::{
     compat::LOG_FILTER_SET,
     net::{Dial as _, Endpoint, ExpectedPeer},
     registration::quoted,
-    telemetry::logs,
+    telemetry::logs::{self, Reporter},
 };
 use pflex_mdm_core::command::{Body, proto};
 use pflex_proto::{
@@ -24,8 +24,8 @@ use pflex_proto::{
 use tonic::{Request, Response, Status};
 
 use crate::api::{
-    Api,
-    auth::access_control::{Caller, CallerIdentity},
+    Call, Mdm,
+    auth::caller::{Caller, CallerIdentity},
     error,
     tls::joining::process_role,
 };
@@ -37,36 +37,49 @@ const FORWARD_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// character.
 const MAX_CHARS: usize = 120;
 
+/// Serves `Process` and `LogFilters`.
+#[derive(Clone)]
+pub(crate) struct LogFilterService {
+    mdm: Mdm,
+    reporter: Reporter,
+}
+
 #[tonic::async_trait]
-impl Process for Api {
+impl Process for LogFilterService {
     async fn log_filter(&self, request: Request<LogFilterRequest>) -> Result<Response<LogFilterReply>, Status> {
+        let call = &Call::of(&request)?;
         let LogFilterRequest { filter, requested_by } = request.into_inner();
-        let caller = Caller::current();
+        let caller = call.caller();
         // A logged-in user must not change the log filter under another name by setting `requested_by`.
         let is_forwarded = !requested_by.is_empty() && !matches!(caller.identity, CallerIdentity::Bearer(_));
-        logs::answer(self.log_reporter(), filter, if is_forwarded { requested_by } else { name_of(&caller) })
+        logs::answer(&self.reporter, filter, if is_forwarded { requested_by } else { name_of(caller) })
             .await
             .map(Response::new)
     }
 }
 
 #[tonic::async_trait]
-impl LogFilters for Api {
+impl LogFilters for LogFilterService {
     async fn show(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.forward_log_filter(request.kind(), &request.name, None).await.map(Response::new)
+        self.forward_log_filter(call, request.kind(), &request.name, None).await.map(Response::new)
     }
 
     async fn set(&self, request: Request<ProcessLogFilterRequest>) -> Result<Response<ProcessLogFilterReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.forward_log_filter(request.kind(), &request.name, Some(request.filter.clone())).await.map(Response::new)
+        self.forward_log_filter(call, request.kind(), &request.name, Some(request.filter.clone()))
+            .await
+            .map(Response::new)
     }
 
     async fn report(&self, request: Request<ReportLogFilterRequest>) -> Result<Response<ReportLogFilterReply>, Status> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        self.require_leader()?;
-        self.check_registration_identity(request.kind(), &request.name)?;
-        let object = self.read_local(|state| match process_role(request.kind())? {
+        self.mdm.require_leader()?;
+        call.check_registration_identity(request.kind(), &request.name)?;
+        let object = self.mdm.read_local(|state| match process_role(request.kind())? {
             ProcessRole::Mdm => Some(format!("mdm {}", shortened(&request.name))),
             ProcessRole::Sds => Some(format!("sds {}", state.sds_registering_as(&request.name)?.name)),
             ProcessRole::Sdc => Some(format!("sdc {}", state.sdc_registering_as(&request.name)?.name)),
@@ -76,14 +89,19 @@ impl LogFilters for Api {
         let what = format!("{LOG_FILTER_SET}{}", shortened(&request.filter));
         let who = Some(shortened(&request.requested_by));
         let kind = proto::record_event::Kind::LogFilter.into();
-        self.propose(None, Body::RecordEvent(proto::RecordEvent { kind, object, what, who })).await?;
+        call.propose(None, Body::RecordEvent(proto::RecordEvent { kind, object, what, who })).await?;
         Ok(Response::new(ReportLogFilterReply {}))
     }
 }
 
-impl Api {
+impl LogFilterService {
+    pub(in crate::api) fn new(mdm: &Mdm, reporter: Reporter) -> Self {
+        Self { mdm: mdm.clone(), reporter }
+    }
+
     async fn forward_log_filter(
         &self,
+        call: &Call,
         kind: ComponentKind,
         name: &str,
         filter: Option<String>,
@@ -97,11 +115,12 @@ impl Api {
             address.parse().map_err(|error| grpc_error_status::status(Reason::Internal, format!("{error}")))?;
         let is_local = |address: &str| address.parse().is_ok_and(|endpoint: Endpoint| endpoint.is_local());
         // From this MDM, a loopback address would reach a different process on the MDM's own host.
-        if endpoint.is_local() && !is_local(&self.addresses().api) {
+        if endpoint.is_local() && !is_local(&self.mdm.addresses().api) {
             return unreachable(format!("it listens on {endpoint}; run the command on its host"));
         }
-        let request = LogFilterRequest { filter, requested_by: name_of(&Caller::current()) };
-        let mut client = ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(role, id), self.group().tls()));
+        let request = LogFilterRequest { filter, requested_by: name_of(call.caller()) };
+        let mut client =
+            ProcessClient::new(endpoint.channel_to(ExpectedPeer::exactly(role, id), self.mdm.group().tls()));
         match tokio::time::timeout(FORWARD_TIMEOUT, client.log_filter(request)).await {
             Ok(Ok(reply)) => {
                 Ok(ProcessLogFilterReply { filter: reply.into_inner().filter, unreachable: String::new() })
@@ -118,14 +137,14 @@ impl Api {
     fn log_filter_address(&self, role: ProcessRole, name: &str) -> Option<(u64, String)> {
         match role {
             ProcessRole::Mdm => {
-                let member = self.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
+                let member = self.mdm.group().status().members.into_iter().find(|(id, _)| name == format!("mdm{id}"));
                 member.map(|(id, node)| (id.get(), node.api_address))
             }
-            ProcessRole::Sds => self.read_local(|state| {
+            ProcessRole::Sds => self.mdm.read_local(|state| {
                 let sds = state.all_sds().find(|sds| sds.name == name)?;
                 Some((sds.id.get().into(), sds.registration.as_ref()?.addresses.control.clone()))
             }),
-            ProcessRole::Sdc => self.read_local(|state| {
+            ProcessRole::Sdc => self.mdm.read_local(|state| {
                 let sdc = state.all_sdcs().find(|sdc| sdc.name == name)?;
                 Some((sdc.id.get().into(), sdc.registration.as_ref()?.addresses.control.clone()))
             }),

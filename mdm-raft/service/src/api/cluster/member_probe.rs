@@ -28,22 +28,34 @@ use pflex_proto::{
     ids::MdmId,
     pb::{IdentifyRequest, Identity, cluster_client::ClusterClient},
 };
+use ref_cast::RefCast;
 use tonic::Status;
 
-use super::{
-    membership::{Members, precondition_error},
-    service::BUSY_RETRY_MS,
-};
+use super::{membership::precondition_error, service::BUSY_RETRY_MS};
+use crate::api::Mdm;
 
 pub(super) const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of `Identify` within a status call, whose own caller may wait for only a second.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 
-impl Members {
+/// Asks the Raft group's members how they are, and which release they run.
+#[derive(RefCast)]
+#[repr(transparent)]
+pub(in crate::api) struct MemberProbe {
+    pub(super) mdm: Mdm,
+}
+
+impl Mdm {
+    pub(in crate::api) fn members(&self) -> &MemberProbe {
+        MemberProbe::ref_cast(self)
+    }
+}
+
+impl MemberProbe {
     /// Returns the Raft group's state, with what this MDM can find out at once by asking.
     pub(in crate::api) async fn probed_quorum(&self) -> Quorum {
-        let quorum = self.group().quorum();
+        let quorum = self.mdm.group().quorum();
         let quorum = match quorum.is_leaders_view() {
             true => self.probe_as_leader(quorum).await,
             false => self.probe_as_follower(quorum).await,
@@ -57,15 +69,15 @@ impl Members {
     async fn probe_as_leader(&self, before: Quorum) -> Quorum {
         let others = || before.members.iter().filter(|member| member.id != before.viewer && !member.is_down());
         let probes = others().map(|member| async {
-            refuses_connections(&member.node, self.group().tls().networks()).await.then_some(member.id)
+            refuses_connections(&member.node, self.mdm.group().tls().networks()).await.then_some(member.id)
         });
         let dead: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
         let unknown: BTreeSet<_> =
             others().filter(|it| !it.is_up() && !dead.contains(&it.id)).map(|it| it.id).collect();
         if !unknown.is_empty() {
-            self.group().confirm_members(&unknown, unknown.len()).await;
+            self.mdm.group().confirm_members(&unknown, unknown.len()).await;
         }
-        let mut quorum = self.group().quorum();
+        let mut quorum = self.mdm.group().quorum();
         for member in &mut quorum.members {
             if dead.contains(&member.id) {
                 member.state = MemberState::Unreachable;
@@ -77,22 +89,23 @@ impl Members {
     async fn probe_as_follower(&self, mut quorum: Quorum) -> Quorum {
         let others = quorum.members.iter().filter(|member| member.id != quorum.viewer);
         let asked = join_all(others.map(|member| async { (member.id, self.ask(member).await) }));
-        let (answers, last_log) = tokio::join!(asked, self.group().last_log_position());
+        let (answers, last_log) = tokio::join!(asked, self.mdm.group().last_log_position());
         let answers = BTreeMap::from_iter(answers);
         // The leader's own answer is fresher than what this MDM last heard of its silence.
         if quorum.leader.is_none_or(|leader| answers.get(&leader).and_then(|answer| answer.view()).is_none()) {
-            quorum.silence = quorum.silence.max(self.group().outage());
+            quorum.silence = quorum.silence.max(self.mdm.group().outage());
         }
         if let Some(me) = quorum.members.iter_mut().find(|member| member.id == quorum.viewer) {
             me.last_log = last_log;
         }
         // A leader stops serving a second after its last acknowledgement, which one slow follower can cause. Like any
         // other member, it reports a lost quorum only after `MAX_SILENCE`.
-        let is_late_leader = self.group().status().role == Role::Leader && quorum.has_had_quorum;
+        let is_late_leader = self.mdm.group().status().role == Role::Leader && quorum.has_had_quorum;
         quorum.leader = quorum.leader.or(is_late_leader.then_some(quorum.viewer));
         let probed_cuts = quorum.cut_links.clone();
         let mut quorum = quorum.with_answers(&answers, |member| {
             let logged = self
+                .mdm
                 .read_local(|state| Some(state.health_of(state.component_named(Kind::Mdm, &member.name())?)?.status));
             logged.map(|status| status == model::Status::Down)
         });
@@ -107,10 +120,10 @@ impl Members {
     async fn ask(&self, member: &Member) -> Answer {
         let (identity, is_refusing) = tokio::join!(
             self.identity_of(member.id, &member.node, STATUS_TIMEOUT),
-            refuses_connections(&member.node, self.group().tls().networks())
+            refuses_connections(&member.node, self.mdm.group().tls().networks())
         );
         let Some(identity) = identity else {
-            let is_proof = is_refusing && self.read_local(|state| state.settings().get(Setting::ProofOfDeath)) != 0;
+            let is_proof = is_refusing && self.mdm.read_local(|state| state.settings().get(Setting::ProofOfDeath)) != 0;
             return if is_proof { Answer::Refused } else { Answer::Silent };
         };
         let silence = Duration::from_millis(identity.quorum_silence_ms.unwrap_or(0));
@@ -129,11 +142,11 @@ impl Members {
         let Some(before) = quorum.failures_survived().filter(|failures| *failures > 0) else { return Ok(()) };
         let up = voters.iter().copied().filter(|voter| quorum.member(*voter).is_some_and(Member::is_up));
         // The links are read again below, so that the verdict cannot predate this answer.
-        if !self.group().knows_links(id, up) {
+        if !self.mdm.group().knows_links(id, up) {
             let what = format!("it is not known yet whether MDM {id} and the voters reach each other");
             return Err(grpc_error_status::overloaded(what, BUSY_RETRY_MS));
         }
-        let quorum = Quorum { cut_links: self.group().quorum().cut_links, ..quorum };
+        let quorum = Quorum { cut_links: self.mdm.group().quorum().cut_links, ..quorum };
         if !weakens(&quorum, voters) {
             return Ok(());
         }
@@ -152,7 +165,7 @@ impl Members {
 
     /// Refuses a change after which no majority of `voters` would be up and connected.
     pub(super) async fn require_live_majority(&self, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
-        if let Some((a, b)) = self.group().quorum().link_that_splits(voters) {
+        if let Some((a, b)) = self.mdm.group().quorum().link_that_splits(voters) {
             return Err(precondition_error(format!(
                 "the remaining MDMs could not elect a leader; repair the link between MDM {a} and MDM {b} first"
             )));
@@ -163,7 +176,7 @@ impl Members {
 
     /// Refuses a change after which the quorum would need a host that has been given its turn to stop.
     pub(super) fn require_majority_outside_maintenance(&self, voters: &BTreeSet<MdmId>) -> Result<(), Status> {
-        let quorum = Quorum { voter_sets: vec![voters.clone()], ..self.group().quorum() };
+        let quorum = Quorum { voter_sets: vec![voters.clone()], ..self.mdm.group().quorum() };
         match quorum.members.iter().find(|member| member.is_in_maintenance && voters.contains(&member.id)) {
             Some(away) if !quorum.survives_loss_of(|member| member.is_in_maintenance || member.is_down()) => {
                 let what = format!("the remaining MDMs would need MDM {}, whose host is in maintenance", away.id);
@@ -196,16 +209,16 @@ impl Members {
     ) -> Result<BTreeSet<MdmId>, Status> {
         #[cfg(feature = "planted-bugs")]
         if pflex_mdm_core::planted_bugs::trusts_open_ports() {
-            let quorum = trust_open_ports(self.group().quorum()).await;
+            let quorum = trust_open_ports(self.mdm.group().quorum()).await;
             if ids.iter().all(|id| quorum.member(*id).is_some_and(|member| member.is_up())) {
                 return Ok(ids.clone());
             }
         }
-        let live = self.group().confirm_members(ids, needed).await;
+        let live = self.mdm.group().confirm_members(ids, needed).await;
         if live.len() >= needed {
             return Ok(live);
         }
-        self.require_leader()?;
+        self.mdm.require_leader()?;
         let quorum = self.probed_quorum().await;
         let down = quorum.members.iter().filter(|member| ids.contains(&member.id) && member.is_down());
         let down: Vec<_> = down.map(|member| format!("MDM {} ({})", member.id, member.state.as_str())).collect();
@@ -220,12 +233,12 @@ impl Members {
     pub(in crate::api) async fn require_command_version(&self, version: u32) -> Result<(), Status> {
         // The Raft log already has a command of this version, so all MDMs support it. Checking again would cost each
         // change a connection to every MDM, and a timeout for any that hangs.
-        if version <= self.read_local(|state| state.position().command_version_used) {
+        if version <= self.mdm.read_local(|state| state.position().command_version_used) {
             return Ok(());
         }
         let registered = |id: MdmId| {
             let name = format!("mdm{id}");
-            self.read_local(|state| {
+            self.mdm.read_local(|state| {
                 command_version_of(&state.all_nodes().find(|node| node.name == name)?.registration.version)
             })
         };
@@ -245,8 +258,8 @@ impl Members {
         let supports_layers =
             |(_, version): (MdmId, Option<u32>)| version.is_some_and(|version| version >= LAYERS_VERSION);
         // A follower skips the check that all MDMs support snapshot layers, because its proposal fails anyway.
-        self.require_leader().is_err()
-            || self.read_local(|state| state.snapshots().has_layers())
+        self.mdm.require_leader().is_err()
+            || self.mdm.read_local(|state| state.snapshots().has_layers())
             || self.member_versions().await.into_iter().all(supports_layers)
     }
 
@@ -258,7 +271,7 @@ impl Members {
 
     /// Asks each other member who it is. An answer by another process at its address counts as none.
     pub(super) async fn identities(&self, timeout: Duration) -> Vec<(MdmId, Option<Identity>)> {
-        let group = self.group().status();
+        let group = self.mdm.group().status();
         let others = group.members.iter().filter(|(id, _)| **id != group.id);
         join_all(others.map(|(id, node)| async move { (*id, self.identity_of(*id, node, timeout).await) })).await
     }
@@ -269,8 +282,9 @@ impl Members {
     }
 
     pub(super) async fn identity_at(&self, api: &Endpoint, id: MdmId, timeout: Duration) -> Result<Identity, Status> {
-        let mut client =
-            ClusterClient::new(api.channel_to(ExpectedPeer::exactly(ProcessRole::Mdm, id.get()), self.group().tls()));
+        let mut client = ClusterClient::new(
+            api.channel_to(ExpectedPeer::exactly(ProcessRole::Mdm, id.get()), self.mdm.group().tls()),
+        );
         let timed_out = |_| Status::deadline_exceeded(format!("no response within {}", format_duration(timeout)));
         Ok(tokio::time::timeout(timeout, client.identify(IdentifyRequest {})).await.map_err(timed_out)??.into_inner())
     }

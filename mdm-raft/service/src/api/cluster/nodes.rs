@@ -18,45 +18,58 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::membership::{Members, precondition_error};
-use crate::api::{Api, convert, error};
+use super::{
+    member_probe::MemberProbe,
+    membership::{Membership, precondition_error},
+};
+use crate::api::{Call, Mdm, convert, error};
+
+/// Serves `Nodes`.
+#[derive(Clone)]
+pub(crate) struct NodesService {
+    mdm: Mdm,
+    membership: Membership,
+}
 
 #[tonic::async_trait]
-impl Nodes for Api {
+impl Nodes for NodesService {
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListNodesReply> {
+        let call = &Call::of(&request)?;
         let pb::ListRequest { stale, name, .. } = request.into_inner();
-        self.read(stale, |_| ()).await?;
-        let quorum = self.members().probed_quorum().await;
-        self.read_local_copy(|state| {
+        call.read(stale, |_| ()).await?;
+        let quorum = self.mdm.members().probed_quorum().await;
+        self.mdm.read_local_copy(|state| {
             let hosts = if name.is_empty() { state.hosts().all(&quorum) } else { vec![find(state, &quorum, &name)?] };
             Ok(Response::new(pb::ListNodesReply { nodes: hosts.iter().map(|it| row(state, &quorum, it)).collect() }))
         })
     }
 
     async fn set_fault_set(&self, request: Request<pb::SetNodeFaultSetRequest>) -> Reply<pb::ChangeNodeReply> {
+        let call = &Call::of(&request)?;
         let pb::SetNodeFaultSetRequest { request, node, fault_set } = request.into_inner();
-        let (host, _) = self.members().host_named(&node).await?;
-        let fault_set = self.read_local(|state| state.resolve(pb::EntityKind::FaultSet, &fault_set));
-        self.members().change_host(request, &host, Change::FaultSet(fault_set)).await
+        let (host, _) = self.host_named(call, &node).await?;
+        let fault_set = self.mdm.read_local(|state| state.resolve(pb::EntityKind::FaultSet, &fault_set));
+        self.change_host(call, request, &host, Change::FaultSet(fault_set)).await
     }
 
     async fn set_witness(&self, request: Request<pb::SetNodeWitnessRequest>) -> Reply<pb::ChangeNodeReply> {
+        let call = &Call::of(&request)?;
         let pb::SetNodeWitnessRequest { request, node, witness } = request.into_inner();
-        let (host, _) = self.members().host_named(&node).await?;
-        self.members().change_host(request, &host, Change::Witness(witness)).await
+        let (host, _) = self.host_named(call, &node).await?;
+        self.change_host(call, request, &host, Change::Witness(witness)).await
     }
 
     async fn enter_maintenance(&self, request: Request<pb::NodeMaintenanceRequest>) -> Reply<pb::ChangeNodeReply> {
+        let call = &Call::of(&request)?;
         let pb::NodeMaintenanceRequest { request, node } = request.into_inner();
-        let members = self.members();
         // The votes stay where they are until the command is applied, which checks that no other node took a turn.
-        let _guard = members.begin_change().await?;
-        let (_, seen) = self.read(false, |state| state.hosts().in_maintenance()).await?;
-        let (host, quorum) = members.host_named(&node).await?;
+        let _guard = self.membership.begin_change(call).await?;
+        let (_, seen) = call.read(false, |state| state.hosts().in_maintenance()).await?;
+        let (host, quorum) = self.host_named(call, &node).await?;
         if let Some(why) = host.describe_quorum_need(&quorum) {
             return Err(precondition_error(format!("node {}: {why}", host.name)));
         }
-        let all = self.read_local_copy(|state| state.hosts().all(&quorum));
+        let all = self.mdm.read_local_copy(|state| state.hosts().all(&quorum));
         if let Some(Host { name, .. }) = host.voter_at_other_address(&all, &quorum) {
             let what = format!("node {}: node {name} has the same host name, and a vote", host.name);
             return Err(precondition_error(format!("{what}; run `pflex node maintenance enter {name}` first")));
@@ -65,38 +78,51 @@ impl Nodes for Api {
             let staying = quorum.voters().filter(|voter| !host.runs(voter.id) && !voter.is_in_maintenance);
             let staying: BTreeSet<_> = staying.map(|voter| voter.id).collect();
             let refusal = format!("node {}: stopping it would end the quorum", host.name);
-            members.require_live(&staying, quorum.voters().count() / 2 + 1, &refusal).await?;
+            self.mdm.members().require_live(&staying, quorum.voters().count() / 2 + 1, &refusal).await?;
         }
-        members.change_host(request, &host, Change::EnterMaintenance(seen)).await
+        self.change_host(call, request, &host, Change::EnterMaintenance(seen)).await
     }
 
     async fn exit_maintenance(&self, request: Request<pb::NodeMaintenanceRequest>) -> Reply<pb::ChangeNodeReply> {
+        let call = &Call::of(&request)?;
         let pb::NodeMaintenanceRequest { request, node } = request.into_inner();
-        let (host, _) = self.members().host_named(&node).await?;
-        self.members().change_host(request, &host, Change::ExitMaintenance(true)).await
+        let (host, _) = self.host_named(call, &node).await?;
+        self.change_host(call, request, &host, Change::ExitMaintenance(true)).await
     }
 }
 
-impl Members {
+impl MemberProbe {
     /// Explains why the host of a server must keep running, although the server itself may stop.
     pub(in crate::api) async fn host_warning(&self, server: &str) -> Option<String> {
         let quorum = self.probed_quorum().await;
-        let mut hosts = self.read_local_copy(|state| state.hosts().all(&quorum)).into_iter();
+        let mut hosts = self.mdm.read_local_copy(|state| state.hosts().all(&quorum)).into_iter();
         // A local cluster runs all daemons on one host, so the warning would always apply.
         let host = hosts.find(|it| !it.address.is_empty() && it.daemons_of(Kind::Sds).any(|sds| sds.name == server));
         host?.describe_quorum_need(&quorum)
     }
+}
 
-    async fn host_named(&self, name: &str) -> Result<(Host, Quorum), Status> {
-        self.read(false, |_| ()).await?;
-        let quorum = self.group().quorum();
-        Ok((self.read_local_copy(|state| find(state, &quorum, name))?, quorum))
+impl NodesService {
+    pub(in crate::api) fn new(mdm: &Mdm, membership: &Membership) -> Self {
+        Self { mdm: mdm.clone(), membership: membership.clone() }
     }
 
-    async fn change_host(&self, request: Option<RequestId>, host: &Host, change: Change) -> Reply<pb::ChangeNodeReply> {
+    async fn host_named(&self, call: &Call, name: &str) -> Result<(Host, Quorum), Status> {
+        call.read(false, |_| ()).await?;
+        let quorum = self.mdm.group().quorum();
+        Ok((self.mdm.read_local_copy(|state| find(state, &quorum, name))?, quorum))
+    }
+
+    async fn change_host(
+        &self,
+        call: &Call,
+        request: Option<RequestId>,
+        host: &Host,
+        change: Change,
+    ) -> Reply<pb::ChangeNodeReply> {
         let change =
             proto::ChangeNode { name: host.name.clone(), daemons: Some(host.for_command()), change: Some(change) };
-        self.propose_measured(request, Body::ChangeNode(change)).await?;
+        call.propose_measured(request, Body::ChangeNode(change)).await?;
         Ok(Response::new(pb::ChangeNodeReply {}))
     }
 }

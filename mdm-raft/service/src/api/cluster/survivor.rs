@@ -16,19 +16,21 @@ use pflex_proto::{
 use tonic::Status;
 use uuid::Uuid;
 
-use super::{member_probe::IDENTIFY_TIMEOUT, membership::precondition_error};
-use crate::api::Api;
+use super::{
+    member_probe::IDENTIFY_TIMEOUT,
+    membership::{Membership, precondition_error},
+};
 
 /// A shorter time without a quorum may be an election, or the start of the cluster.
 const MIN_OUTAGE: Duration = Duration::from_secs(5);
 
-impl Api {
+impl Membership {
     pub(super) async fn continue_alone(&self, request: RecoverRequest) -> Result<RecoverReply, Status> {
-        let guard = self.membership_lock().try_lock().ok().filter(|_| !self.restart().is_cancelled());
+        let guard = self.changing.try_lock().ok().filter(|_| !self.mdm.restart().is_cancelled());
         let _guard =
             guard.ok_or_else(|| precondition_error("a recovery or a membership change is in progress".into()))?;
-        let others = self.members().identities(IDENTIFY_TIMEOUT).await;
-        let quorum = self.group().quorum();
+        let others = self.mdm.members().identities(IDENTIFY_TIMEOUT).await;
+        let quorum = self.mdm.group().quorum();
         let me = quorum
             .member(quorum.viewer)
             .filter(|me| me.id.get() == request.id && quorum.standing == MemberStatus::Member);
@@ -41,10 +43,10 @@ impl Api {
             let remedy = "stop all MDMs but the one that `pflex status` advises";
             return Err(precondition_error(format!("MDM {id} is still running; {remedy}")));
         }
-        let revision = self.group().status().last_log.unwrap_or_default();
+        let revision = self.mdm.group().status().last_log.unwrap_or_default();
         if !request.dry_run {
             // Under a new store uuid this MDM refuses the Raft requests of old members that return after all.
-            let group = self.group().clone();
+            let group = self.mdm.group().clone();
             let node = MdmNode { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() };
             let survivor = (me.id, node.store);
             let abandoned = Vec::from_iter(others.iter().map(|(id, _)| *id));
@@ -57,7 +59,7 @@ impl Api {
             };
             tokio::task::spawn_blocking(prepare).await.map_err(failed)??;
             tracing::warn!(revision, "abandoning the other MDMs; restarting as the only member of a restored cluster");
-            self.restart().cancel();
+            self.mdm.restart().cancel();
         }
         Ok(RecoverReply { revision, abandoned: others.iter().map(|(id, _)| id.get()).collect() })
     }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -17,7 +17,7 @@ use pflex_proto::{
     pb::{Comparison, ComparisonOrder, DeviceBeat},
 };
 
-use crate::api::Api;
+use crate::api::Mdm;
 
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Each part of a long list of chunks is ordered for this many intervals, so that heartbeats miss none.
@@ -25,9 +25,12 @@ const INTERVALS_PER_TURN: usize = 4;
 /// The results that are taken from one device at a time.
 const MAX_RESULTS: usize = 128;
 
-/// The leader's soft state.
-#[derive(Default)]
-pub(in crate::api) struct Comparisons(Mutex<Term>);
+/// The leader's orders to compare replicas, and the results.
+#[derive(Clone)]
+pub(crate) struct Comparisons {
+    mdm: Mdm,
+    term: Arc<Mutex<Term>>,
+}
 
 #[derive(Default)]
 struct Term {
@@ -46,6 +49,10 @@ struct Results {
 }
 
 impl Comparisons {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), term: Arc::default() }
+    }
+
     /// Takes the results from a server's heartbeat, and returns the orders for its reply.
     pub(super) fn exchange(&self, state: &State, term: u64, sds: SdsId, beats: &[DeviceBeat]) -> Vec<ComparisonOrder> {
         let mut known = self.of_term(term);
@@ -71,49 +78,49 @@ impl Comparisons {
     }
 
     fn of_term(&self, number: u64) -> MutexGuard<'_, Term> {
-        let mut term = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut term = self.term.lock().unwrap_or_else(PoisonError::into_inner);
         if term.number != number {
             *term = Term { number, ..Term::default() };
         }
         term
     }
-}
 
-/// Runs until this MDM shuts down.
-pub(in crate::api) async fn run(api: Api) {
-    let work = async {
-        for interval in 0_usize.. {
-            tokio::time::sleep(INTERVAL).await;
-            if let Ok(term) = api.require_leader()
-                && api.read_local(State::has_content_checks)
-            {
-                record_results(&api, term).await;
-                let state = api.read_local(State::clone);
-                let orders = verification::orders(&state, interval / INTERVALS_PER_TURN);
-                let mut known = api.comparisons().of_term(term);
-                known.results.retain(|device, _| state.device(*device).is_some());
-                known.orders = orders;
+    /// Runs until this MDM shuts down.
+    pub(in crate::api) async fn run(self) {
+        let work = async {
+            for interval in 0_usize.. {
+                tokio::time::sleep(INTERVAL).await;
+                if let Ok(term) = self.mdm.require_leader()
+                    && self.mdm.read_local(State::has_content_checks)
+                {
+                    self.record_results(term).await;
+                    let state = self.mdm.read_local(State::clone);
+                    let orders = verification::orders(&state, interval / INTERVALS_PER_TURN);
+                    let mut known = self.of_term(term);
+                    known.results.retain(|device, _| state.device(*device).is_some());
+                    known.orders = orders;
+                }
             }
-        }
-    };
-    api.shutdown().run_until_cancelled(work).await;
-}
+        };
+        self.mdm.shutdown().run_until_cancelled(work).await;
+    }
 
-async fn record_results(api: &Api, term: u64) {
-    let unrecorded = |(device, results): (&DeviceId, &Results)| {
-        let new: Vec<_> = results.reported.iter().filter(|it| it.sequence > results.recorded).cloned().collect();
-        Some((*device, results.incarnation, new.last()?.sequence, new))
-    };
-    let batches: Vec<_> = api.comparisons().of_term(term).results.iter().filter_map(unrecorded).collect();
-    let proposals = batches.into_iter().map(|(device, incarnation, last, comparisons)| async move {
-        let body = Body::RecordComparisons(proto::RecordComparisons { comparisons });
-        // The device repeats its results until they are recorded.
-        if api.group().propose(Command::internal(wall_ms(), body)).await.is_ok_and(|it| it.error().is_none()) {
-            let mut known = api.comparisons().of_term(term);
-            if let Some(results) = known.results.get_mut(&device).filter(|it| it.incarnation == incarnation) {
-                results.recorded = last;
+    async fn record_results(&self, term: u64) {
+        let unrecorded = |(device, results): (&DeviceId, &Results)| {
+            let new: Vec<_> = results.reported.iter().filter(|it| it.sequence > results.recorded).cloned().collect();
+            Some((*device, results.incarnation, new.last()?.sequence, new))
+        };
+        let batches: Vec<_> = self.of_term(term).results.iter().filter_map(unrecorded).collect();
+        let proposals = batches.into_iter().map(|(device, incarnation, last, comparisons)| async move {
+            let body = Body::RecordComparisons(proto::RecordComparisons { comparisons });
+            // The device repeats its results until they are recorded.
+            if self.mdm.group().propose(Command::internal(wall_ms(), body)).await.is_ok_and(|it| it.error().is_none()) {
+                let mut known = self.of_term(term);
+                if let Some(results) = known.results.get_mut(&device).filter(|it| it.incarnation == incarnation) {
+                    results.recorded = last;
+                }
             }
-        }
-    });
-    futures::future::join_all(proposals).await;
+        });
+        futures::future::join_all(proposals).await;
+    }
 }

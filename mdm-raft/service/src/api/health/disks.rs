@@ -11,16 +11,16 @@ use pflex_proto::{
     pb::{DiskHealth, DiskInfo, DiskReport},
 };
 
-use crate::api::Api;
+use crate::api::device_conversion::Devices;
 
 /// Three report intervals. After that an `ok` is no longer known, while the identity and a warning still hold.
 const MAX_AGE: Duration = Duration::from_secs(30);
 const MAX_TEXT_CHARS: usize = 256;
 
-impl Api {
+impl Devices {
     pub(super) fn record_disks(&self, sds: SdsId, reported: Vec<DiskReport>) {
-        self.read_local(|state| {
-            let mut disks = self.liveness().physical_disks();
+        self.mdm.read_local(|state| {
+            let mut disks = self.mdm.liveness().physical_disks();
             for DiskReport { device_id, disk } in reported.into_iter().take(MAX_DEVICES_PER_SDS) {
                 let id = DeviceId(device_id);
                 if let Some(disk) = disk.filter(|_| state.device(id).is_some_and(|device| device.sds == sds)) {
@@ -34,12 +34,12 @@ impl Api {
     }
 
     pub(in crate::api) fn disk_of(&self, id: DeviceId, is_in_service: bool) -> Option<DiskInfo> {
-        let (at, disk) = self.liveness().physical_disks().get(&id)?.clone();
+        let (at, disk) = self.mdm.liveness().physical_disks().get(&id)?.clone();
         Some(if is_in_service && at.elapsed() < MAX_AGE { disk } else { outdated(disk) })
     }
 
     pub(super) fn disk_findings(&self, state: &State) -> Vec<Finding> {
-        let disks = self.liveness().physical_disks();
+        let disks = self.mdm.liveness().physical_disks();
         let known = disks.iter().filter(|(id, _)| state.device(**id).is_some());
         known.filter_map(|(id, (_, disk))| finding(*id, disk)).collect()
     }

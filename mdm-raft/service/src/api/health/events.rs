@@ -14,7 +14,8 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, auth::access_control::Caller};
+use super::insight::InsightService;
+use crate::api::{Call, View};
 
 /// The maximum number of cluster events in one reply to a request that lists them.
 const MAX_EVENTS_PER_REPLY: usize = 4_096;
@@ -27,62 +28,71 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(15);
 /// A new leader repeats the events of this time before it took over, which its predecessor may not have sent.
 const EXPORT_OVERLAP_MS: u64 = 30_000;
 
-pub(super) async fn list(api: &Api, request: &ListEventsRequest) -> Result<ListEventsReply, Status> {
-    let least = match request.least_severity.as_str() {
-        "" | "info" => Severity::Info,
-        "warning" => Severity::Warning,
-        "critical" => Severity::Critical,
-        other => {
-            let shown: String = other.chars().take(40).collect();
-            let what = format!("severity must be info, warning or critical, got {shown:?}");
-            return Err(grpc_error_status::status(Reason::Invalid, what));
-        }
-    };
-    let limit = match request.limit as usize {
-        0 => DEFAULT_EVENTS,
-        limit => limit.min(MAX_EVENTS_PER_REPLY),
-    };
-    let or_endless = |bound: u64| if bound == 0 { u64::MAX } else { bound };
-    let revisions = (Revision(request.after_revision), Revision(or_endless(request.before_revision)));
-    let times = request.since_ms..or_endless(request.until_ms);
-    let text = request.text.to_lowercase();
-    let scope = Caller::sight();
-    let has_text = |it: &pb::Event| {
-        text.is_empty()
-            || [&it.object, &it.what, &it.who, &it.severity].iter().any(|it| it.to_lowercase().contains(&text))
-    };
-    let find = |state: &State| {
-        let found = state.find_events(revisions, least, Some(request.object.as_str()).filter(|it| !it.is_empty()));
-        let found = found.filter(|event| scope.sees(&event.project) && times.contains(&event.at_wall_ms));
-        let mut newest = found.map(|event| event_message(event, &request.object)).filter(has_text);
-        (newest.by_ref().take(limit).collect::<Vec<_>>(), newest.next().is_some())
-    };
-    let (revision, (mut events, more)) = api.read_copy(request.stale, find).await?;
-    events.reverse();
-    Ok(ListEventsReply { events, revision: revision.get(), more })
-}
-
-/// Logs each event for the collector while this MDM leads, until it shuts down. The revision identifies a repetition.
-pub(in crate::api) async fn export(api: Api) {
-    let lead = || async {
-        let since_ms = api.log_time().get().saturating_sub(EXPORT_OVERLAP_MS);
-        let sent_before =
-            |state: &State| state.events_after(Revision(0)).rfind(|it| it.at.get() < since_ms).map(|it| it.revision);
-        let mut sent = api.read_local_copy(sent_before).unwrap_or_default();
-        loop {
-            let next = |state: &State| {
-                state.events_after(sent).take(EXPORT_BATCH).map(|it| event_message(it, "")).collect::<Vec<_>>()
-            };
-            let batch = api.read_local(next);
-            let pause = if batch.len() == EXPORT_BATCH { BACKLOG_INTERVAL } else { EXPORT_INTERVAL };
-            for pb::Event { revision, at_ms, severity, kind, object, what, who, project, .. } in batch {
-                tracing::info!(target: AUDIT_TARGET, revision, at_ms, severity, kind, object, who, project, "{object}: {what}");
-                sent = Revision(revision);
+impl InsightService {
+    pub(super) async fn list_events(
+        &self,
+        call: &Call,
+        request: &ListEventsRequest,
+    ) -> Result<ListEventsReply, Status> {
+        let least = match request.least_severity.as_str() {
+            "" | "info" => Severity::Info,
+            "warning" => Severity::Warning,
+            "critical" => Severity::Critical,
+            other => {
+                let shown: String = other.chars().take(40).collect();
+                let what = format!("severity must be info, warning or critical, got {shown:?}");
+                return Err(grpc_error_status::status(Reason::Invalid, what));
             }
-            tokio::time::sleep(pause).await;
-        }
-    };
-    api.while_leader(lead, || ()).await;
+        };
+        let limit = match request.limit as usize {
+            0 => DEFAULT_EVENTS,
+            limit => limit.min(MAX_EVENTS_PER_REPLY),
+        };
+        let or_endless = |bound: u64| if bound == 0 { u64::MAX } else { bound };
+        let revisions = (Revision(request.after_revision), Revision(or_endless(request.before_revision)));
+        let times = request.since_ms..or_endless(request.until_ms);
+        let text = request.text.to_lowercase();
+
+        let has_text = |it: &pb::Event| {
+            text.is_empty()
+                || [&it.object, &it.what, &it.who, &it.severity].iter().any(|it| it.to_lowercase().contains(&text))
+        };
+        let find = |view: View<'_>| {
+            let found =
+                view.state().find_events(revisions, least, Some(request.object.as_str()).filter(|it| !it.is_empty()));
+            let found = found.filter(|event| view.sees(&event.project) && times.contains(&event.at_wall_ms));
+            let mut newest = found.map(|event| event_message(event, &request.object)).filter(has_text);
+            (newest.by_ref().take(limit).collect::<Vec<_>>(), newest.next().is_some())
+        };
+        let (revision, (mut events, more)) = call.view_copy(request.stale, find).await?;
+        events.reverse();
+        Ok(ListEventsReply { events, revision: revision.get(), more })
+    }
+
+    /// Logs each event for the collector while this MDM leads, until it shuts down. The revision identifies a
+    /// repetition.
+    pub(in crate::api) async fn export_events(self) {
+        let lead = || async {
+            let since_ms = self.mdm.log_time().get().saturating_sub(EXPORT_OVERLAP_MS);
+            let sent_before = |state: &State| {
+                state.events_after(Revision(0)).rfind(|it| it.at.get() < since_ms).map(|it| it.revision)
+            };
+            let mut sent = self.mdm.read_local_copy(sent_before).unwrap_or_default();
+            loop {
+                let next = |state: &State| {
+                    state.events_after(sent).take(EXPORT_BATCH).map(|it| event_message(it, "")).collect::<Vec<_>>()
+                };
+                let batch = self.mdm.read_local(next);
+                let pause = if batch.len() == EXPORT_BATCH { BACKLOG_INTERVAL } else { EXPORT_INTERVAL };
+                for pb::Event { revision, at_ms, severity, kind, object, what, who, project, .. } in batch {
+                    tracing::info!(target: AUDIT_TARGET, revision, at_ms, severity, kind, object, who, project, "{object}: {what}");
+                    sent = Revision(revision);
+                }
+                tokio::time::sleep(pause).await;
+            }
+        };
+        self.mdm.while_leader(lead, || ()).await;
+    }
 }
 
 /// Converts an audit event for the API. If it covers several objects, uses the part about `object`.

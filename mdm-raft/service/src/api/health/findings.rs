@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::Instant,
 };
 
@@ -14,8 +14,38 @@ use pflex_mdm_core::{
 };
 use pflex_proto::pb;
 
-use super::{device_problems, insight::cause_message, limits, telemetry};
-use crate::api::Api;
+use super::{device_problems, insight::cause_message, limits, links::Links, telemetry};
+use crate::api::{
+    Mdm,
+    alerts::AlertsService,
+    auth::grace::Grace,
+    device_conversion::Devices,
+    nvme::gateways_service::GatewaysService,
+    recovery::{former_mdms::FormerMdms, rollback_detection::RollbackDetector},
+    replication::ReplicationService,
+    snapshot::{barrier::Barriers, schedules::Schedules},
+    volume::keys::VolumeKeysService,
+    volume_backup::BackupService,
+};
+
+/// Gathers the findings of all features, and detects stalls.
+#[derive(Clone)]
+pub(crate) struct Health {
+    pub(in crate::api) mdm: Mdm,
+    pub(in crate::api) volume_keys: VolumeKeysService,
+    pub(in crate::api) schedules: Schedules,
+    pub(in crate::api) backups: BackupService,
+    pub(in crate::api) rollback: RollbackDetector,
+    pub(in crate::api) grace: Grace,
+    pub(in crate::api) former_mdms: FormerMdms,
+    pub(in crate::api) replication: ReplicationService,
+    pub(in crate::api) gateways: GatewaysService,
+    pub(in crate::api) devices: Devices,
+    pub(in crate::api) alerts: AlertsService,
+    pub(in crate::api) links: Links,
+    pub(in crate::api) barriers: Barriers,
+    pub(in crate::api) first_seen: Arc<FirstSeen>,
+}
 
 /// When this MDM first saw each current finding, for those that the observations do not date.
 #[derive(Default)]
@@ -34,52 +64,62 @@ impl FirstSeen {
     }
 }
 
-impl Api {
+impl Health {
     pub(super) fn findings(&self, quorum: &Quorum) -> Vec<Finding> {
         self.assess(quorum, |_| ()).0
     }
 
     /// Returns the findings, and what `read` takes from the same state.
     pub(super) fn assess<T>(&self, quorum: &Quorum, read: impl FnOnce(&State) -> T) -> (Vec<Finding>, T) {
-        let mut reported = self.reports().stalls();
+        let mut reported = self.mdm.reports().stalls();
         // The sample may be a second old, and a command that has just changed a key expects to see that.
         reported.retain(|finding| finding.code != Code::VolumeKeyMissing);
-        reported.extend([self.missing_keys(), self.failing_schedules(), self.backup_findings()].concat());
         reported.extend(
-            self.missing_history().map(|cause| Finding::critical(Code::HistoryMissing, Object::CLUSTER, cause)),
+            [self.volume_keys.missing_keys(), self.schedules.failing_schedules(), self.backups.backup_findings()]
+                .concat(),
         );
-        reported.extend(crate::api::auth::grace::isolation_finding(self));
-        reported.extend(self.former_mdms().findings().iter().cloned());
-        reported.extend(self.shares().findings(Instant::now()));
-        let scrubs = self.liveness().faults().into_iter();
+        reported.extend(
+            self.rollback
+                .missing_history()
+                .map(|cause| Finding::critical(Code::HistoryMissing, Object::CLUSTER, cause)),
+        );
+        reported.extend(self.grace.isolation_finding());
+        reported.extend(self.former_mdms.findings().iter().cloned());
+        reported.extend(self.mdm.shares().findings(Instant::now()));
+        let scrubs = self.mdm.liveness().faults().into_iter();
         let unreadable_chunks = scrubs.map(|(id, (_, scrub))| (id, scrub.found.unreadable_chunks)).collect();
-        let devices = &self.device_reports();
-        let now = self.log_time();
-        let (mut findings, value) = self.read_local_copy(|state| {
+        let devices = &self.mdm.device_reports();
+        let now = self.mdm.log_time();
+        let (mut findings, value) = self.mdm.read_local_copy(|state| {
             reported.extend(
-                [self.replication_findings(state), self.nvme_findings(state), limits::findings(state)].concat(),
+                [
+                    self.replication.replication_findings(state),
+                    self.gateways.nvme_findings(state),
+                    limits::findings(state),
+                ]
+                .concat(),
             );
-            reported.extend(telemetry::finding(state, self.reports()));
-            reported.extend(self.conversion_finding(state));
-            reported.extend(self.coded_layout_findings(state));
-            reported.extend(self.disk_findings(state));
-            reported.extend(crate::api::alerts::findings(self));
-            reported.extend(self.link_findings(state));
-            reported.extend(self.grace().findings(state));
-            reported.extend(super::witnesses::finding(state, self.reports()));
-            reported.extend(super::paths::findings(state, self.reports()));
-            let (problems, unreadable_examples) = device_problems::collect(state, self.reports());
+            reported.extend(telemetry::finding(state, self.mdm.reports()));
+            reported.extend(self.devices.conversion_finding(state));
+            reported.extend(self.devices.coded_layout_findings(state));
+            reported.extend(self.devices.disk_findings(state));
+            reported.extend(self.alerts.alert_findings());
+            reported.extend(self.links.link_findings(state));
+            reported.extend(self.grace.findings(state));
+            reported.extend(super::witnesses::finding(state, self.mdm.reports()));
+            reported.extend(super::paths::findings(state, self.mdm.reports()));
+            let (problems, unreadable_examples) = device_problems::collect(state, self.mdm.reports());
             reported.extend(problems);
             let seen = Observations { state, now, quorum, devices, unreadable_chunks, unreadable_examples, reported };
             (health::assess(seen), read(state))
         });
-        self.first_seen().date(&mut findings, Instant::now());
+        self.first_seen.date(&mut findings, Instant::now());
         (findings, value)
     }
 
     /// Renders an explanation, with the findings about its object at the top.
     pub(super) fn explain_findings(&self, findings: &[Finding], mut explanation: Explanation) -> pb::Explanation {
-        self.read_local(|state| {
+        self.mdm.read_local(|state| {
             let own = health::judge(&mut explanation, findings, state);
             let Explanation { object, state: judged, causes } = explanation;
             let cause = |finding: &Finding| {

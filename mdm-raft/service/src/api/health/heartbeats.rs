@@ -1,6 +1,6 @@
 //! The `Liveness` service (leader only): heartbeat streams from SDSs, and health reports from all components.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pflex_common::{certificate::ProcessRole, clock::wall_ms};
 use pflex_links::Node;
@@ -26,8 +26,15 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
 
+use super::{comparisons::Comparisons, links::Links};
 use crate::{
-    api::{Api, auth::access_control::Caller, device_conversion, volume::keys},
+    api::{
+        Call, Mdm,
+        auth::grace::Grace,
+        device_conversion::{self, Devices},
+        transfer_workers::Workers,
+        volume::keys,
+    },
     liveness::{DeviceHeartbeat, MAX_METRICS, ParsedHeartbeat, ProgressReport, StreamId},
 };
 
@@ -51,28 +58,40 @@ const MAX_EXPORT_CHARS: usize = 640;
 /// The most bytes of a heartbeat's padding that the reply echoes. Padding reveals links that drop large packets.
 const MAX_PADDING: usize = 16 << 10;
 
+/// Serves `Liveness`.
+#[derive(Clone)]
+pub(crate) struct Heartbeats {
+    mdm: Mdm,
+    workers: Arc<Workers>,
+    devices: Devices,
+    links: Links,
+    grace: Grace,
+    comparisons: Comparisons,
+}
+
 #[tonic::async_trait]
-impl LivenessService for Api {
+impl LivenessService for Heartbeats {
     type BeatsStream = ReceiverStream<Result<BeatReply, Status>>;
 
     async fn beats(&self, request: Request<Streaming<Beat>>) -> Result<Response<Self::BeatsStream>, Status> {
-        let term = self.await_leader().await?;
+        let call = &Call::of(&request)?;
+        let term = self.mdm.await_leader().await?;
         if let Some(sds) =
             request.metadata().get(grpc_error_status::SDS_ID).and_then(|id| id.to_str().ok()?.parse().ok())
         {
-            self.check_caller_identity(ProcessRole::Sds, sds)?;
-            self.liveness().stream_opened(SdsId(sds));
+            call.check_caller_identity(ProcessRole::Sds, sds)?;
+            self.mdm.liveness().stream_opened(SdsId(sds));
         }
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_REPLIES);
-        let api = self.clone();
+        let service = self.clone();
         let heartbeats = request.into_inner();
-        let caller = Caller::current();
+        let call = call.clone();
         tokio::spawn(async move {
-            let stream = api.liveness().open_stream();
+            let stream = service.mdm.liveness().open_stream();
             let mut sender_sds = None;
-            let end = caller.scope(serve_heartbeats(&api, term, heartbeats, stream, &sender, &mut sender_sds)).await;
+            let end = service.serve_heartbeats(&call, term, heartbeats, stream, &sender, &mut sender_sds).await;
             if let Some(sds) = sender_sds {
-                api.liveness().stream_ended(sds, stream);
+                service.mdm.liveness().stream_ended(sds, stream);
             }
             if let Err(why) = end {
                 // If the heartbeat reply queue is full, the error is dropped and the SDS just sees the stream end.
@@ -83,17 +102,18 @@ impl LivenessService for Api {
     }
 
     async fn report(&self, request: Request<HealthReport>) -> Result<Response<HealthReportReply>, Status> {
-        let term = self.await_leader().await?;
+        let call = &Call::of(&request)?;
+        let term = self.mdm.await_leader().await?;
         let arrived = wall_ms();
         let report = request.into_inner();
         match report.kind() {
-            ComponentKind::Sds => self.check_caller_identity(ProcessRole::Sds, report.id)?,
-            ComponentKind::Sdc => self.check_caller_identity(ProcessRole::Sdc, report.id)?,
+            ComponentKind::Sds => call.check_caller_identity(ProcessRole::Sds, report.id)?,
+            ComponentKind::Sdc => call.check_caller_identity(ProcessRole::Sdc, report.id)?,
             kind @ (ComponentKind::Mdm | ComponentKind::Mgmt | ComponentKind::Unspecified) => {
-                self.check_registration_identity(kind, &report.name)?
+                call.check_registration_identity(kind, &report.name)?
             }
         }
-        let component = self.read_local(|state| reporter(state, &report)).ok_or_else(|| {
+        let component = self.mdm.read_local(|state| reporter(state, &report)).ok_or_else(|| {
             let what = format!("health report rejected: {} is not registered; register first", report.name);
             grpc_error_status::status(Reason::NotFound, what)
         })?;
@@ -101,7 +121,7 @@ impl LivenessService for Api {
         let process = ProcessId::from_slice(&report.process_id).map_err(|why| {
             grpc_error_status::status(Reason::Invalid, format!("{} sent an invalid process id: {why}", report.name))
         })?;
-        if self.read_local(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
+        if self.mdm.read_local(|state| state.process_of(component)).is_some_and(|registered| registered != process) {
             let what = format!(
                 "{}: a newer process has registered under this name, so this one's health report is rejected",
                 report.name
@@ -109,16 +129,16 @@ impl LivenessService for Api {
             return Err(grpc_error_status::status(Reason::StaleEpoch, what));
         }
         if report.follows_layers {
-            self.server_streams().record_layer_support(component, process);
+            self.mdm.record_layer_support(component, process);
         }
         let metrics = report.metrics.into_iter().take(MAX_METRICS);
         let metrics: BTreeMap<String, f64> =
             metrics.filter(|m| m.name.len() <= MAX_METRIC_NAME).map(|metric| (metric.name, metric.value)).collect();
         let next = Some(Duration::from_millis(report.next_ms)).filter(|next| !next.is_zero());
         if component.kind == Kind::Sdc {
-            self.workers().record_client_io(component.id.into(), &metrics);
+            self.workers.record_client_io(component.id.into(), &metrics);
         }
-        self.reports().record(component, process, metrics, next);
+        self.mdm.reports().record(component, process, metrics, next);
         let progress = match component.kind {
             Kind::Sdc => ProgressReport {
                 map_revision: report.map_revision,
@@ -142,51 +162,56 @@ impl LivenessService for Api {
         };
         let export_failure = report.export_failure.chars().filter(|c| !c.is_control()).take(MAX_EXPORT_CHARS).collect();
         let paths = super::paths::bounded(report.paths);
-        self.reports().record_progress(component, ProgressReport { export_failure, paths, ..progress });
+        self.mdm.reports().record_progress(component, ProgressReport { export_failure, paths, ..progress });
         if component.kind == Kind::Sdc {
-            self.reports().record_reachability(component, unreachable_servers(report.unreached, self.log_time()));
+            self.mdm
+                .reports()
+                .record_reachability(component, unreachable_servers(report.unreached, self.mdm.log_time()));
         }
         if component.kind == Kind::Sds {
-            self.record_disks(SdsId(component.id), report.disks);
+            self.devices.record_disks(SdsId(component.id), report.disks);
         }
-        let mdm = || self.group().status().members.into_keys().find(|id| format!("mdm{id}") == report.name);
+        let mdm = || self.mdm.group().status().members.into_keys().find(|id| format!("mdm{id}") == report.name);
         match component.kind {
-            Kind::Sdc => self.record_links(Node::Client(component.id.into()), process, &report.links),
-            Kind::Mdm => mdm().into_iter().for_each(|id| self.record_links(Node::Mdm(id), process, &report.links)),
+            Kind::Sdc => self.links.record_links(Node::Client(component.id.into()), process, &report.links),
+            Kind::Mdm => {
+                mdm().into_iter().for_each(|id| self.links.record_links(Node::Mdm(id), process, &report.links))
+            }
             // A server's links are in its heartbeats.
             Kind::Sds | Kind::Mgmt => {}
         }
         if report.wall_ms != 0 {
-            self.reports().record_clock(component, report.wall_ms, arrived);
+            self.mdm.reports().record_clock(component, report.wall_ms, arrived);
         }
-        let clients = self.read_local(|state| state.all_sdcs().len()) as u32;
+        let clients = self.mdm.read_local(|state| state.all_sdcs().len()) as u32;
         let next_ms = match component.kind {
             Kind::Sdc => MIN_REPORT_MS.max(clients.into()),
             Kind::Mdm | Kind::Sds | Kind::Mgmt => 0,
         };
-        Ok(Response::new(HealthReportReply { log_time_ms: self.leader_log_time(term)?.get(), next_ms, clients }))
+        Ok(Response::new(HealthReportReply { log_time_ms: self.mdm.leader_log_time(term)?.get(), next_ms, clients }))
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
-        self.await_leader().await?;
+        let call = &Call::of(&request)?;
+        self.mdm.await_leader().await?;
         let LeaveRequest { sds_id, process_id } = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sds, sds_id)?;
+        call.check_caller_identity(ProcessRole::Sds, sds_id)?;
         let process = ProcessId::from_slice(&process_id).map_err(|why| {
             grpc_error_status::status(Reason::Invalid, format!("server #{sds_id} sent an invalid process id: {why}"))
         })?;
         // Record the shutdown before proposing it, or a heartbeat that arrives after the Raft command would mark the
         // server active again.
-        self.liveness().record_shutdown(SdsId(sds_id), process);
+        self.mdm.liveness().record_shutdown(SdsId(sds_id), process);
         // A stopping server attests nothing.
-        self.read_local(|state| {
+        self.mdm.read_local(|state| {
             if state.sds(SdsId(sds_id)).is_some_and(|sds| sds.runs(process)) {
-                self.grace().record(SdsId(sds_id), None, self.log_time());
+                self.grace.record(SdsId(sds_id), None, self.mdm.log_time());
             }
         });
         let why = STOPPED.to_owned();
         let lost =
             proto::SdsLost { sds_id, process_id, whole: true, announced: true, why, ..proto::SdsLost::default() };
-        let (revision, _) = self.propose(None, Body::SdsLost(lost)).await?;
+        let (revision, _) = call.propose(None, Body::SdsLost(lost)).await?;
         Ok(Response::new(LeaveReply { revision: revision.get() }))
     }
 }
@@ -214,98 +239,121 @@ fn waiting_io(report: Vec<WaitingIo>) -> Vec<WaitingIo> {
     report.into_iter().take(MAX_WAITING_VOLUMES).map(convert).collect()
 }
 
-/// Answers heartbeats until the stream ends, leadership is lost or this MDM shuts down.
-async fn serve_heartbeats(
-    api: &Api,
-    term: u64,
-    mut heartbeats: Streaming<Beat>,
-    stream: StreamId,
-    sender: &mpsc::Sender<Result<BeatReply, Status>>,
-    sender_sds: &mut Option<SdsId>,
-) -> Result<(), Status> {
-    let mut leader = api.group().leader();
-    loop {
-        let mut heartbeat = tokio::select! {
-            () = api.shutdown().cancelled() => return Ok(()),
-            _ = leader.wait_for(|view| !view.is_leader || view.term != term) => return Err(api.not_leader()),
-            heartbeat = heartbeats.message() => match heartbeat {
-                Ok(Some(heartbeat)) => heartbeat,
-                Ok(None) | Err(_) => return Ok(()),
-            },
-        };
-        api.check_caller_identity(ProcessRole::Sds, heartbeat.sds_id)?;
-        let reported_log_time = LogTime(heartbeat.log_time_ms);
-        let beat_sent_ms = heartbeat.sent_ms;
-        let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
-        let metadata = device_conversion::reports_of(&heartbeat);
-        let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
-        let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
-        let links = std::mem::take(&mut heartbeat.links);
-        let attestation = heartbeat.attestation.map(Into::into);
-        let sds = SdsId(heartbeat.sds_id);
-        let comparisons = api.read_local(|state| api.comparisons().exchange(state, term, sds, &heartbeat.devices));
-        let parsed = parse_heartbeat(heartbeat)?;
-        let revision = api.feed().newest();
-        let (registered, key_ids, void, scrubs, grace) = api.read_local(|state| {
-            let sds = state.sds(parsed.sds);
-            let void = state.awaits_registration(parsed.sds);
-            let registered = sds.is_some_and(|sds| sds.runs(parsed.process));
-            (
-                registered,
-                state.all_secrets().map(|(key, _)| key.get()).collect::<Vec<_>>(),
-                void,
-                scrub_orders(state, parsed.sds),
-                state.auth().grace_terms().last().cloned(),
-            )
-        });
-        if void || !registered {
-            api.liveness().heartbeat_refused(parsed.sds);
+impl Heartbeats {
+    pub(in crate::api) fn new(
+        mdm: &Mdm,
+        workers: &Arc<Workers>,
+        devices: &Devices,
+        links: &Links,
+        grace: &Grace,
+        comparisons: &Comparisons,
+    ) -> Self {
+        Self {
+            mdm: mdm.clone(),
+            workers: Arc::clone(workers),
+            devices: devices.clone(),
+            links: links.clone(),
+            grace: grace.clone(),
+            comparisons: comparisons.clone(),
         }
-        if void {
-            let what = format!("server #{}: the cluster was restored from a backup; register again", parsed.sds);
-            return Err(grpc_error_status::status(Reason::Precondition, what));
-        }
-        if !registered {
-            let what = format!(
-                "server #{}: this process is not the most recently registered one, so its heartbeat is \
+    }
+
+    /// Answers heartbeats until the stream ends, leadership is lost or this MDM shuts down.
+    async fn serve_heartbeats(
+        &self,
+        call: &Call,
+        term: u64,
+        mut heartbeats: Streaming<Beat>,
+        stream: StreamId,
+        sender: &mpsc::Sender<Result<BeatReply, Status>>,
+        sender_sds: &mut Option<SdsId>,
+    ) -> Result<(), Status> {
+        let mut leader = self.mdm.group().leader();
+        loop {
+            let mut heartbeat = tokio::select! {
+                () = self.mdm.shutdown().cancelled() => return Ok(()),
+                _ = leader.wait_for(|view| !view.is_leader || view.term != term) => return Err(self.mdm.not_leader()),
+                heartbeat = heartbeats.message() => match heartbeat {
+                    Ok(Some(heartbeat)) => heartbeat,
+                    Ok(None) | Err(_) => return Ok(()),
+                },
+            };
+            call.check_caller_identity(ProcessRole::Sds, heartbeat.sds_id)?;
+            let reported_log_time = LogTime(heartbeat.log_time_ms);
+            let beat_sent_ms = heartbeat.sent_ms;
+            let padding = vec![0; heartbeat.padding.len().min(MAX_PADDING)];
+            let metadata = device_conversion::reports_of(&heartbeat);
+            let coded = heartbeat.devices.iter_mut().filter(|device| !device.coded_pgs.is_empty());
+            let coded: Vec<_> = coded.map(|it| (DeviceId(it.device_id), std::mem::take(&mut it.coded_pgs))).collect();
+            let links = std::mem::take(&mut heartbeat.links);
+            let attestation = heartbeat.attestation.map(Into::into);
+            let sds = SdsId(heartbeat.sds_id);
+            let comparisons =
+                self.mdm.read_local(|state| self.comparisons.exchange(state, term, sds, &heartbeat.devices));
+            let parsed = parse_heartbeat(heartbeat)?;
+            let revision = self.mdm.feed().newest();
+            let (registered, key_ids, void, scrubs, grace) = self.mdm.read_local(|state| {
+                let sds = state.sds(parsed.sds);
+                let void = state.awaits_registration(parsed.sds);
+                let registered = sds.is_some_and(|sds| sds.runs(parsed.process));
+                (
+                    registered,
+                    state.all_secrets().map(|(key, _)| key.get()).collect::<Vec<_>>(),
+                    void,
+                    scrub_orders(state, parsed.sds),
+                    state.auth().grace_terms().last().cloned(),
+                )
+            });
+            if void || !registered {
+                self.mdm.liveness().heartbeat_refused(parsed.sds);
+            }
+            if void {
+                let what = format!("server #{}: the cluster was restored from a backup; register again", parsed.sds);
+                return Err(grpc_error_status::status(Reason::Precondition, what));
+            }
+            if !registered {
+                let what = format!(
+                    "server #{}: this process is not the most recently registered one, so its heartbeat is \
                      rejected; register first",
-                parsed.sds
-            );
-            return Err(grpc_error_status::status(Reason::StaleEpoch, what));
-        }
-        *sender_sds = Some(parsed.sds);
-        // The links come first, so that a server that is still cut off is not readmitted in between.
-        api.record_links(Node::Server(parsed.sds), parsed.process, &links);
-        api.liveness().record_heartbeat(stream, &parsed);
-        for (device, reports) in coded {
-            api.read_local(|state| api.liveness().coded_pgs().record(state, parsed.sds, device, &reports));
-        }
-        let convert_device_ids = api.record_metadata(parsed.sds, metadata);
-        // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying, so
-        // that later commands are not stamped earlier.
-        if let Err(error) = api.group().catch_up(reported_log_time) {
-            warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
-        }
-        let log_time_ms = api.leader_log_time(term)?.get();
-        let revision = revision.get();
-        api.grace().record(parsed.sds, attestation, LogTime(log_time_ms));
-        let newest_key_id = key_ids.last().copied().unwrap_or(0);
-        let reply = BeatReply {
-            log_time_ms,
-            term,
-            revision,
-            newest_key_id,
-            key_ids,
-            scrubs,
-            comparisons,
-            convert_device_ids,
-            beat_sent_ms,
-            padding,
-            grace,
-        };
-        // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
-        if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {
-            return Ok(());
+                    parsed.sds
+                );
+                return Err(grpc_error_status::status(Reason::StaleEpoch, what));
+            }
+            *sender_sds = Some(parsed.sds);
+            // The links come first, so that a server that is still cut off is not readmitted in between.
+            self.links.record_links(Node::Server(parsed.sds), parsed.process, &links);
+            self.mdm.liveness().record_heartbeat(stream, &parsed);
+            for (device, reports) in coded {
+                self.mdm
+                    .read_local(|state| self.mdm.liveness().coded_pgs().record(state, parsed.sds, device, &reports));
+            }
+            let convert_device_ids = self.devices.record_metadata(parsed.sds, metadata);
+            // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying,
+            // so that later commands are not stamped earlier.
+            if let Err(error) = self.mdm.group().catch_up(reported_log_time) {
+                warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
+            }
+            let log_time_ms = self.mdm.leader_log_time(term)?.get();
+            let revision = revision.get();
+            self.grace.record(parsed.sds, attestation, LogTime(log_time_ms));
+            let newest_key_id = key_ids.last().copied().unwrap_or(0);
+            let reply = BeatReply {
+                log_time_ms,
+                term,
+                revision,
+                newest_key_id,
+                key_ids,
+                scrubs,
+                comparisons,
+                convert_device_ids,
+                beat_sent_ms,
+                padding,
+                grace,
+            };
+            // If the queue is full, drop the reply: the SDS keeps sending heartbeats, and the next reply supersedes it.
+            if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(Ok(reply)) {
+                return Ok(());
+            }
         }
     }
 }

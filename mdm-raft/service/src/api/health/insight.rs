@@ -17,19 +17,36 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use super::{client_limits, events, limits::limits_of};
-use crate::api::{Api, snapshot::schedules, volume_backup};
+use super::{client_limits, findings::Health, limits::limits_of, links::Links};
+use crate::api::{Call, Mdm, replication::ReplicationService, snapshot::schedules, volume_backup};
 
 /// The maximum length of an object reference in bytes: a kind and the longest name, plus a margin.
 const MAX_OBJECT_BYTES: usize = 256;
 
+/// Serves `Insight`, and exports the events.
+#[derive(Clone)]
+pub(crate) struct InsightService {
+    pub(super) mdm: Mdm,
+    pub(super) replication: ReplicationService,
+    pub(super) health: Health,
+    pub(super) links: Links,
+}
+
+impl InsightService {
+    pub(in crate::api) fn new(mdm: &Mdm, replication: &ReplicationService, health: &Health, links: &Links) -> Self {
+        Self { mdm: mdm.clone(), replication: replication.clone(), health: health.clone(), links: links.clone() }
+    }
+}
+
 #[tonic::async_trait]
-impl Insight for Api {
+impl Insight for InsightService {
     async fn events(&self, request: Request<ListEventsRequest>) -> Reply<ListEventsReply> {
-        events::list(self, &request.into_inner()).await.map(Response::new)
+        let call = &Call::of(&request)?;
+        self.list_events(call, &request.into_inner()).await.map(Response::new)
     }
 
     async fn why(&self, request: Request<WhyRequest>) -> Reply<WhyReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
         if request.object.len() > MAX_OBJECT_BYTES {
             return Err(grpc_error_status::status(
@@ -37,8 +54,8 @@ impl Insight for Api {
                 format!("an object name must be at most {MAX_OBJECT_BYTES} bytes"),
             ));
         }
-        let now = self.log_time();
-        let (_, mut explanations) = self
+        let now = self.mdm.log_time();
+        let (_, mut explanations) = call
             .read_copy(request.stale, |state| {
                 state
                     .causes()
@@ -46,14 +63,14 @@ impl Insight for Api {
                     .into_iter()
                     .chain(schedules::explain(state, &request.object))
                     .chain(volume_backup::explain(state, &request.object))
-                    .chain(self.explain_replication(state, &request.object))
+                    .chain(self.replication.explain_replication(state, &request.object))
                     .collect::<Vec<_>>()
             })
             .await?;
         if matches!(request.object.trim(), "cluster" | "cluster cluster") {
             explanations.insert(0, Explanation::new(Object::CLUSTER, ObjectState::Ok, []));
         }
-        let quorum = self.members().probed_quorum().await;
+        let quorum = self.mdm.members().probed_quorum().await;
         if explanations.is_empty() {
             explanations.extend(unregistered_member(&quorum, &request.object));
         }
@@ -64,28 +81,31 @@ impl Insight for Api {
                 format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
             ));
         }
-        let findings = self.findings(&quorum);
-        let explanations = explanations.into_iter().map(|it| self.explain_findings(&findings, it)).collect();
+        let findings = self.health.findings(&quorum);
+        let explanations = explanations.into_iter().map(|it| self.health.explain_findings(&findings, it)).collect();
         Ok(Response::new(WhyReply { explanations }))
     }
 
     async fn limits(&self, request: Request<LimitsRequest>) -> Reply<LimitsReply> {
-        let (_, mut limits) = self.read_copy(request.into_inner().stale, limits_of).await?;
-        limits.extend(self.read_local(|state| client_limits::rows(state, self.reports())));
+        let call = &Call::of(&request)?;
+        let (_, mut limits) = call.read_copy(request.into_inner().stale, limits_of).await?;
+        limits.extend(self.mdm.read_local(|state| client_limits::rows(state, self.mdm.reports())));
         Ok(Response::new(LimitsReply { limits }))
     }
 
     async fn links(&self, request: Request<pb::LinksRequest>) -> Reply<pb::LinksReply> {
-        self.await_leader().await?;
-        self.list_links(&request.into_inner()).map(Response::new)
+        self.mdm.await_leader().await?;
+        self.links.list_links(&request.into_inner()).map(Response::new)
     }
 
     async fn settings(&self, request: Request<SettingsRequest>) -> Reply<SettingsReply> {
-        let (_, reply) = self.read(request.into_inner().stale, settings_of).await?;
+        let call = &Call::of(&request)?;
+        let (_, reply) = call.view(request.into_inner().stale, |view| settings_of(view.state())).await?;
         Ok(Response::new(reply))
     }
 
     async fn change_settings(&self, request: Request<ChangeSettingsRequest>) -> Reply<SettingsReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
         if request.changes.is_empty() || request.changes.len() > Setting::ALL.len() {
             let what = format!("a request must change 1 to {} settings", Setting::ALL.len());
@@ -97,8 +117,8 @@ impl Insight for Api {
             to_default: change.to_default,
         });
         let body = Body::ChangeSettings(proto::ChangeSettings { entries: entries.collect() });
-        self.propose_once(request.request, body).await?;
-        Ok(Response::new(self.read_local(settings_of)))
+        call.propose_once(request.request, body).await?;
+        Ok(Response::new(self.mdm.read_local(settings_of)))
     }
 }
 

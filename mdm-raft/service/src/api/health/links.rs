@@ -25,7 +25,7 @@ use tonic::Status;
 
 use super::stalls::REPORT_VALID;
 use crate::{
-    api::Api,
+    api::Mdm,
     liveness::{
         ProgressReport,
         links::{describe_peers, label},
@@ -37,19 +37,29 @@ const MAX_ROWS: usize = 4_096;
 /// A network that has split in two has a fault for every server. `pflex links` lists the rest.
 const MAX_FINDINGS: usize = 32;
 
-impl Api {
+/// Passes reports on links to the leader's arbiter, and describes its table.
+#[derive(Clone)]
+pub(crate) struct Links {
+    mdm: Mdm,
+}
+
+impl Links {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+
     pub(in crate::api) fn record_links(&self, from: Node, process: ProcessId, links: &[pb::LinkReport]) {
         let parse = |link: &pb::LinkReport| {
             let report = Report::from_message(link)?;
             if link.address.is_empty() {
                 return Some(report);
             }
-            let mut members = self.group().status().members.into_iter();
+            let mut members = self.mdm.group().status().members.into_iter();
             let (id, _) = members.find(|(_, node)| node.api_address == link.address)?;
             Some(Report { peer: Node::Mdm(id), ..report })
         };
         let reports = links.iter().take(MAX_REPORTS).filter_map(parse).collect();
-        let (mut arbiter, now) = self.liveness().links();
+        let (mut arbiter, now) = self.mdm.liveness().links();
         match from {
             // An MDM's acknowledgements show its restarts sooner than its reports do.
             Node::Mdm(_) => {
@@ -61,13 +71,13 @@ impl Api {
     }
 
     pub(super) fn list_links(&self, request: &LinksRequest) -> Result<LinksReply, Status> {
-        let is_known = |kind| self.read_local(|state| state.component_named(kind, &request.name).is_some());
+        let is_known = |kind| self.mdm.read_local(|state| state.component_named(kind, &request.name).is_some());
         if !request.name.is_empty() && ![Kind::Sds, Kind::Sdc, Kind::Mdm].into_iter().any(is_known) {
             let what = format!("no server, client or MDM is named {}", quoted(&request.name));
             return Err(grpc_error_status::status(Reason::NotFound, what));
         }
         let mut links: Vec<_> = {
-            let (arbiter, now) = self.liveness().links();
+            let (arbiter, now) = self.mdm.liveness().links();
             let is_avoided = |from, to| arbiter.table.fault(now, from, to).is_some();
             arbiter.table.links(now).map(|(from, link)| (is_avoided(from, link.peer), from, *link)).collect()
         };
@@ -75,8 +85,8 @@ impl Api {
             Reverse((*is_avoided, link.state, link.lost * 100 / link.probes.max(1)))
         });
         let limit = if request.limit == 0 { DEFAULT_ROWS } else { MAX_ROWS.min(request.limit as usize) };
-        let mdms = self.group().status().members;
-        self.read_local_copy(|state| {
+        let mdms = self.mdm.group().status().members;
+        self.mdm.read_local_copy(|state| {
             let is_named = |node| label(state, node).is_some_and(|it| it.name == request.name);
             links.retain(|(_, from, link)| request.name.is_empty() || is_named(*from) || is_named(link.peer));
             let rows = links.iter().filter_map(|(avoided, from, link)| row(state, &mdms, *avoided, *from, link));
@@ -86,13 +96,13 @@ impl Api {
 
     pub(super) fn link_findings(&self, state: &State) -> Vec<Finding> {
         let (faults, plan, now) = {
-            let (arbiter, now) = self.liveness().links();
+            let (arbiter, now) = self.mdm.liveness().links();
             (arbiter.table.faults(now).collect::<Vec<_>>(), arbiter.plan().clone(), now)
         };
-        if faults.is_empty() || self.group().leader_term().is_none() {
+        if faults.is_empty() || self.mdm.group().leader_term().is_none() {
             return Vec::new();
         }
-        Faults { state, plan: &plan, reports: &self.reports().progress_reports(REPORT_VALID), now }.findings(faults)
+        Faults { state, plan: &plan, reports: &self.mdm.reports().progress_reports(REPORT_VALID), now }.findings(faults)
     }
 }
 

@@ -9,7 +9,7 @@ pub(super) mod findings;
 pub(super) mod heartbeats;
 pub(super) mod insight;
 mod limits;
-mod links;
+pub(super) mod links;
 mod paths;
 pub(super) mod stalls;
 mod status;

@@ -11,19 +11,20 @@ use pflex_mdm_core::{
     },
 };
 use pflex_proto::{
-    ids::MdmId,
-    pb::{self, ClusterMember, ClusterStatus, ComponentKind},
+    ids::{KeyId, MdmId},
+    pb::{self, ClusterMember, ClusterStatus, ComponentKind, SecretKeyState},
 };
 
-use crate::api::{Api, convert};
+use super::findings::Health;
+use crate::api::convert;
 
-impl Api {
+impl Health {
     /// Returns the status from this MDM's state and its view of the Raft group.
     pub(crate) fn cluster_status(&self, quorum: &Quorum) -> ClusterStatus {
-        let device_reports = self.device_reports();
-        let soft_state = self.soft_state();
+        let device_reports = self.mdm.device_reports();
+        let soft_state = self.mdm.soft_state();
         let (findings, mut status) = self.assess(quorum, |state| ClusterStatus {
-            cluster_id: self.cluster().as_bytes().to_vec(),
+            cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             leader: quorum.leader.map_or(0, MdmId::get),
             term: quorum.term,
             members: quorum.members.iter().map(|member| member_message(quorum, member)).collect(),
@@ -42,6 +43,22 @@ impl Api {
         let now_ms = wall_ms();
         status.add_reasons(findings.into_iter().map(|finding| finding.into_message(now_ms)));
         status
+    }
+
+    /// Returns the rotation state of each generation of the IO token signing secret, oldest first.
+    pub(in crate::api) fn key_states(&self, state: &State) -> Vec<SecretKeyState> {
+        let signing = state.cluster().map(|cluster| cluster.newest_key);
+        let next = state.next_key();
+        let retiring = state.retiring_key();
+        let key_state_of = |(key, _): (KeyId, &pflex_mdm_core::state::model::Secret)| {
+            let (key_state, waiting_for, until) = match () {
+                () if Some(key) == next => ("next", self.mdm.liveness().servers_without_key(state, key), 0),
+                () if Some(key) == signing => ("signing", Vec::new(), 0),
+                () => ("retiring", Vec::new(), retiring.map_or(0, |(_, until)| until.get())),
+            };
+            SecretKeyState { key_id: key.get(), state: key_state.to_owned(), waiting_for, until_log_ms: until }
+        };
+        state.all_secrets().map(key_state_of).collect()
     }
 }
 

@@ -14,20 +14,25 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::api::{Api, auth::access_control::Caller, convert, error};
+use crate::api::{Call, convert, error};
 
 /// The default number of samples in a reply with metric history: one hour.
 const DEFAULT_SAMPLES: usize = 60;
 
+/// Serves `Vitals`.
+#[derive(Clone)]
+pub(crate) struct VitalsService;
+
 #[tonic::async_trait]
-impl Vitals for Api {
+impl Vitals for VitalsService {
     async fn samples(&self, request: Request<SamplesRequest>) -> Reply<SamplesReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
         let limit = match request.limit as usize {
             0 => DEFAULT_SAMPLES,
             limit => limit.min(MAX_METRIC_SAMPLES),
         };
-        let (_, found) = self
+        let (_, found) = call
             .read(request.stale, |state| {
                 let component = match request.name.as_str() {
                     "" => None,
@@ -45,13 +50,14 @@ impl Vitals for Api {
     }
 
     async fn registrations(&self, request: Request<RegistrationsRequest>) -> Reply<RegistrationsReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
-        let (_, rows) = self
-            .read(request.stale, |state| {
+        let (_, rows) = call
+            .view(request.stale, |view| {
+                let state = view.state();
                 let component = find(state, request.kind(), &request.name)?;
-                let scope = Caller::sight();
                 let sdc = state.sdc(component.id.into()).filter(|_| component.kind == Kind::Sdc);
-                if !scope.sees(sdc.map_or("", |sdc| &sdc.project)) {
+                if !view.sees(sdc.map_or("", |sdc| &sdc.project)) {
                     return Err(crate::api::error::not_found(&component.kind.to_string(), &request.name));
                 }
                 Ok::<_, Status>(state.registrations_of(component).map(convert::registration).collect())

@@ -19,7 +19,7 @@ use tonic::{
 };
 use tonic_prost::{ProstCodec, ProstDecoder};
 
-use crate::api::Api;
+use super::MapService;
 
 /// The maximum number of replies queued for one cluster map watcher. Small, because updates still in the shared ring
 /// buffer are batched and queued ones are not.
@@ -106,15 +106,11 @@ impl Encoder for PassthroughEncoder {
     }
 }
 
-/// The gRPC service `pflex.v1.Map`, through which components watch the cluster map.
-#[derive(Clone)]
-pub(in crate::api) struct MapService(pub(in crate::api) Api);
-
 impl NamedService for MapService {
     const NAME: &'static str = "pflex.v1.Map";
 }
 
-struct Watch(Api);
+struct Watch(MapService);
 
 impl ServerStreamingService<WatchRequest> for Watch {
     type Response = Reply;
@@ -143,7 +139,7 @@ where
         if request.uri().path() != WATCH {
             return Box::pin(std::future::ready(Ok(Status::unimplemented("no such method").into_http())));
         }
-        let watch = Watch(self.0.clone());
+        let watch = Watch(self.clone());
         Box::pin(async move {
             let mut grpc = Grpc::new(EncodedCodec).max_decoding_message_size(REQUEST_BYTES);
             Ok(grpc.server_streaming(watch, request).await)

@@ -19,7 +19,7 @@ use super::{
     feed::encode,
     service::{MAX_QUEUED_REPLIES, Reply, Sender},
 };
-use crate::api::{Api, shares::Permit};
+use crate::api::{Mdm, shares::Permit};
 
 /// The interval of progress messages, by which a client detects a dead connection and knows that an unchanged map is
 /// current.
@@ -40,7 +40,7 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 /// One client's stream of cluster map updates.
 pub(super) struct Watcher {
     sender: Sender,
-    api: Api,
+    mdm: Mdm,
     /// The client has been sent all cluster map updates up to this revision.
     sent: Revision,
     /// The earliest time for the next batch of cluster map updates.
@@ -59,14 +59,14 @@ type StreamEnd = Option<Status>;
 impl Watcher {
     pub(super) fn new(
         sender: Sender,
-        api: Api,
+        mdm: Mdm,
         from: Revision,
         is_server: bool,
         (slot, share): (OwnedSemaphorePermit, Permit),
     ) -> Self {
         Self {
             sender,
-            api,
+            mdm,
             sent: from,
             next_batch_at: Instant::now(),
             is_server,
@@ -84,9 +84,9 @@ impl Watcher {
     }
 
     async fn stream_updates(&mut self) -> Result<(), StreamEnd> {
-        let shutdown = self.api.shutdown().clone();
-        let mut members = self.api.group().members();
-        let mut changes = self.api.feed().subscribe();
+        let shutdown = self.mdm.shutdown().clone();
+        let mut members = self.mdm.group().members();
+        let mut changes = self.mdm.feed().subscribe();
         if self.sent == Revision(0) {
             self.send_full_map(&members).await?;
         }
@@ -103,7 +103,7 @@ impl Watcher {
                 () = self.sender.queue.closed() => return Err(None),
                 _ = progress.tick() => {
                     self.send_members(&mut members).await?;
-                    self.api.check_map_is_current().map_err(Some)?;
+                    self.mdm.check_map_is_current().map_err(Some)?;
                 }
                 // Forward the changed list of MDMs at once: if this MDM was removed, it will receive nothing further.
                 changed = members.changed() => {
@@ -125,20 +125,20 @@ impl Watcher {
     async fn delay_next_batch(&self) {
         tokio::select! {
             () = tokio::time::sleep_until(self.next_batch_at) => {}
-            () = self.api.feed().urgent_after(self.sent), if self.is_server => {}
+            () = self.mdm.feed().urgent_after(self.sent), if self.is_server => {}
         }
     }
 
     async fn send_full_map(&mut self, members: &Watched<Members>) -> Result<(), StreamEnd> {
         // Clone the feed handle, so that the permit borrows the clone and `self` stays free for the calls below.
-        let feed = self.api.feed().clone();
+        let feed = self.mdm.feed().clone();
         // Send progress messages while the client waits its turn for a full map. Otherwise thousands of clients would
         // time out and queue again at another MDM.
         let send_progress = || self.send(self.progress(&members.get()));
         let turn = async {
             // Without a share, watchers that never read would each block the common queue for `STALL_TIMEOUT`.
             loop {
-                match self.api.shares().full_maps.try_take(self.share.holder()) {
+                match self.mdm.shares().full_maps.try_take(self.share.holder()) {
                     Some(share) => return Some((share, feed.acquire_full_map_permit().await?)),
                     None => tokio::time::sleep(SHARE_POLL).await,
                 }
@@ -146,7 +146,7 @@ impl Watcher {
         };
         let permit = wait_with_progress(PROGRESS_EVERY, turn, send_progress).await?;
         let _permit = permit.ok_or(None)?;
-        let full = feed.full_map(self.api.group()).await;
+        let full = feed.full_map(self.mdm.group()).await;
         self.sent = full.revision;
         self.send(full.bytes.into()).await?;
         // Hold the permit that limits concurrent full cluster maps until this one has left the send queue.
@@ -157,17 +157,17 @@ impl Watcher {
     /// Sends the buffered cluster map updates after `sent`. Updates that arrive meanwhile go into the next batch.
     async fn catch_up(&mut self) -> Result<(), StreamEnd> {
         let queue = self.sender.queue.clone();
-        let known = self.api.feed().newest_known();
+        let known = self.mdm.feed().newest_known();
         while known > self.sent {
             // Reserve a queue slot before reading the ring, so that all updates that arrive while the client is slow
             // form one batch.
             let slot = self.with_stall_timeout(queue.reserve()).await?;
-            let updates = self.api.feed().after(self.sent, MAX_BATCH_BYTES).map_err(Some)?;
+            let updates = self.mdm.feed().after(self.sent, MAX_BATCH_BYTES).map_err(Some)?;
             let Some(newest) = updates.last().map(|update| update.revision) else { return Ok(()) };
             slot.send(Reply(updates.into_iter().map(|update| update.bytes).collect()));
             self.sent = newest;
             self.next_batch_at =
-                Instant::now() + BATCH_INTERVAL + BATCH_INTERVAL_PER_WATCHER * self.api.feed().watchers();
+                Instant::now() + BATCH_INTERVAL + BATCH_INTERVAL_PER_WATCHER * self.mdm.feed().watchers();
         }
         Ok(())
     }
@@ -181,9 +181,9 @@ impl Watcher {
         let revision = self.sent.get();
         let mdms = members.apis.clone();
         let mdms_as_of = members.as_of;
-        let reached = self.api.read_local(|state| state.recovery().log_point());
+        let reached = self.mdm.read_local(|state| state.recovery().log_point());
         let reached = HistoryPoint { revision: reached.revision.get(), leadership: reached.leadership.0 };
-        let table = self.api.group().tls().networks().table();
+        let table = self.mdm.group().tls().networks().table();
         let before = self.networks.lock().unwrap_or_else(PoisonError::into_inner).replace(Arc::clone(&table));
         let networks = before.is_none_or(|before| !Arc::ptr_eq(&before, &table)).then(|| NetworkTable::clone(&table));
         encode(Event::Progress(WatchProgress { revision, mdms, mdms_as_of, networks }), Some(reached)).into()
@@ -195,7 +195,7 @@ impl Watcher {
 
     async fn with_stall_timeout<T, E>(&self, sending: impl Future<Output = Result<T, E>>) -> Result<T, StreamEnd> {
         tokio::select! {
-            () = self.api.shutdown().cancelled() => Err(None),
+            () = self.mdm.shutdown().cancelled() => Err(None),
             sent = tokio::time::timeout(STALL_TIMEOUT, sending) => match sent {
                 Ok(sent) => sent.map_err(|_| None),
                 Err(_) => {

@@ -3,8 +3,8 @@
 
 mod connect_command;
 mod fence_timers;
-mod gateways_service;
-mod hosts_service;
+pub(super) mod gateways_service;
+pub(super) mod hosts_service;
 mod rows;
 
 use std::{

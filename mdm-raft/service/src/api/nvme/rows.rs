@@ -22,8 +22,8 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use super::GatewayReport;
-use crate::api::Api;
+use super::{GatewayReport, gateways_service::GatewaysService};
+use crate::api::{Call, View};
 
 /// A gateway polls every second. A new leader waits this long for its first poll.
 pub(super) const SILENCE: Duration = Duration::from_secs(5);
@@ -47,7 +47,7 @@ struct GatewayView {
     is_listening: bool,
 }
 
-impl Api {
+impl GatewaysService {
     pub(in crate::api) fn nvme_findings(&self, state: &State) -> Vec<Finding> {
         let gateways = self.gateway_views(state);
         let mut found = Vec::new();
@@ -87,15 +87,20 @@ impl Api {
 
     /// Reads the state once each gateway has reported to this leader or counts as silent. Until then every host would
     /// look disconnected, and the commands that protect its volumes would pass. A stale read does not wait.
-    pub(super) async fn read_reported<T>(&self, stale: bool, read: impl Fn(&State) -> T) -> Result<T, Status> {
-        let read_if_reported = |state: &State| {
+    pub(super) async fn read_reported<T>(
+        &self,
+        call: &Call,
+        stale: bool,
+        read: impl Fn(View<'_>) -> T,
+    ) -> Result<T, Status> {
+        let read_if_reported = |view: View<'_>| {
             // Reading adds the placeholders.
-            let value = read(state);
+            let value = read(view);
             let is_due = |report: &GatewayReport| report.is_awaited && report.at.elapsed() < SILENCE;
-            (stale || !self.gateway_reports().lock().values().any(is_due)).then_some(value)
+            (stale || !self.reports.lock().values().any(is_due)).then_some(value)
         };
         loop {
-            match self.read(stale, read_if_reported).await?.1 {
+            match call.view(stale, read_if_reported).await?.1 {
                 Some(value) => return Ok(value),
                 None => tokio::time::sleep(RECHECK).await,
             }
@@ -123,7 +128,7 @@ impl Api {
 
     /// Returns the command that must precede a mapping to a host that is cut off. Such a host has missed the unmap, and
     /// would send its queued writes to the former NSID, over whatever was written or restored since.
-    pub(in crate::api) async fn stale_namespace(&self, body: &Body) -> Result<Option<Body>, Status> {
+    pub(in crate::api) async fn stale_namespace(&self, call: &Call, body: &Body) -> Result<Option<Body>, Status> {
         let (Body::MapVolume(MapVolume { volume, sdc, .. }) | Body::MapVolumeIf(MapVolumeIf { volume, sdc, .. })) =
             body
         else {
@@ -136,7 +141,7 @@ impl Api {
             let was_mapped = host.former_namespaces.values().any(|it| *it == volume_id);
             was_mapped.then_some(RetireNamespace { host_id: sdc.id.get(), volume_id })
         };
-        let Some(retire) = self.read_local(former) else { return Ok(None) };
+        let Some(retire) = self.mdm.read_local(former) else { return Ok(None) };
         // To a new leader every host looks cut off until a gateway has reported it.
         let is_cut_off = |state: &State| {
             let gateways = self.gateway_views(state);
@@ -144,7 +149,7 @@ impl Api {
             (has_path || has_no_path(&gateways, retire.host_id)).then_some(!has_path)
         };
         loop {
-            match self.read(false, is_cut_off).await?.1 {
+            match call.inspect(false, is_cut_off).await?.1 {
                 Some(is_cut_off) => return Ok(is_cut_off.then(|| super::body(Action::RetireNamespace(retire)))),
                 None => tokio::time::sleep(RECHECK).await,
             }
@@ -164,7 +169,7 @@ impl Api {
             let active = connected.clone().find(|row| Some(row.sdc_id) == claimant);
             let with_name = |namespace: pb::HostNamespace| pb::HostNamespace {
                 volume: state.volume(VolumeId(namespace.volume_id)).map(|it| it.name.clone()).unwrap_or_default(),
-                path: host.identifiers().device_path(self.cluster(), namespace.volume_id),
+                path: host.identifiers().device_path(self.mdm.cluster(), namespace.volume_id),
                 ..namespace
             };
             let revoked = (!sdc.approved).then(|| format!("it is revoked; run `pflex sdc approve {}`", sdc.name));
@@ -187,15 +192,15 @@ impl Api {
                 problem: problem.into_iter().chain(refusal(&gateways, sdc)).collect::<Vec<_>>().join("; "),
                 identifiers: host.identifiers,
                 networks: host.networks.clone(),
-                subsystem_nqn: host.identifiers().subsystem_nqn(self.cluster(), sdc.id.get()),
+                subsystem_nqn: host.identifiers().subsystem_nqn(self.mdm.cluster(), sdc.id.get()),
             }
         };
         state.nvme().all_hosts().filter(|(sdc, _)| name.is_empty() || sdc.name == name).map(row).collect()
     }
 
     fn gateway_views(&self, state: &State) -> Vec<GatewayView> {
-        let leader = self.group().leader().get();
-        let mut reports = self.gateway_reports().lock();
+        let leader = self.mdm.group().leader().get();
+        let mut reports = self.reports.lock();
         reports.retain(|id, report| {
             leader.is_leader && report.term == leader.term && state.nvme().is_approved_gateway(*id)
         });

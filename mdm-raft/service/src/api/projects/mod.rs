@@ -12,24 +12,38 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use super::{Api, auth::access_control::Caller, error};
+use super::{Call, Mdm, View, error};
+
+/// Serves `Projects`.
+#[derive(Clone)]
+pub(crate) struct ProjectsService {
+    mdm: Mdm,
+}
+
+impl ProjectsService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+}
 
 #[tonic::async_trait]
-impl Projects for Api {
+impl Projects for ProjectsService {
     async fn set(&self, request: Request<pb::SetProjectRequest>) -> Reply<pb::ProjectRow> {
+        let call = &Call::of(&request)?;
         let pb::SetProjectRequest { request, name, is_new, change } = request.into_inner();
-        self.propose_once(request, Body::SetProject(proto::SetProject { name: name.clone(), is_new, change })).await?;
-        let row = self.read_local(|state| Some(row(state, state.projects().by_name(&name)?)));
+        call.propose_once(request, Body::SetProject(proto::SetProject { name: name.clone(), is_new, change })).await?;
+        let row = self.mdm.read_local(|state| Some(row(state, state.projects().by_name(&name)?)));
         row.map(Response::new).ok_or_else(|| error::not_found("project", &name))
     }
 
     async fn list(&self, request: Request<pb::ListRequest>) -> Reply<pb::ListProjectsReply> {
+        let call = &Call::of(&request)?;
         let pb::ListRequest { stale, name, .. } = request.into_inner();
-        let scope = Caller::sight();
-        let is_wanted = |project: &&Project| scope.sees(&project.name) && (name.is_empty() || project.name == name);
+
+        let is_wanted = |project: &&Project| name.is_empty() || project.name == name;
         let list =
-            |state: &State| state.projects().all().filter(is_wanted).map(|project| row(state, project)).collect();
-        let (_, projects): (_, Vec<_>) = self.read_copy(stale, list).await?;
+            |view: View<'_>| view.projects().filter(is_wanted).map(|project| row(view.state(), project)).collect();
+        let (_, projects): (_, Vec<_>) = call.view_copy(stale, list).await?;
         if projects.is_empty() && !name.is_empty() {
             return Err(error::not_found("project", &name));
         }
@@ -37,14 +51,16 @@ impl Projects for Api {
     }
 
     async fn delete(&self, request: Request<pb::DeleteRequest>) -> Reply<pb::DeleteReply> {
+        let call = &Call::of(&request)?;
         let pb::DeleteRequest { request, name } = request.into_inner();
-        self.propose_once(request, Body::DeleteProject(proto::DeleteProject { name })).await?;
+        call.propose_once(request, Body::DeleteProject(proto::DeleteProject { name })).await?;
         Ok(Response::new(pb::DeleteReply {}))
     }
 
     async fn assign(&self, request: Request<pb::AssignProjectRequest>) -> Reply<pb::AssignProjectReply> {
+        let call = &Call::of(&request)?;
         let pb::AssignProjectRequest { request, project, kind, name } = request.into_inner();
-        self.propose_once(request, Body::AssignProject(proto::AssignProject { project, kind, name })).await?;
+        call.propose_once(request, Body::AssignProject(proto::AssignProject { project, kind, name })).await?;
         Ok(Response::new(pb::AssignProjectReply {}))
     }
 }

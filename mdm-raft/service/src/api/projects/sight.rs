@@ -1,21 +1,12 @@
 //! Reduces the replies about the whole cluster to what a project's credential may see. Its quota is its capacity.
 
-use pflex_mdm_core::state::{Scope, State};
 use pflex_proto::pb::{self, ComponentKind, EntityKind};
-use tonic::Status;
 
-use crate::api::{Api, auth::access_control::Caller, error};
-
-/// Refuses another project's object as if it did not exist. For handlers that act, or ask others, before they propose.
-pub(in crate::api) fn refuse_foreign(api: &Api, kind: EntityKind, name: &str) -> Result<(), Status> {
-    let scope = Caller::sight();
-    let is_foreign = |state: &State| state.entity(kind, name).is_some_and(|entity| !scope.sees_entity(state, entity));
-    if scope.is_project() && api.read_local(is_foreign) { Err(error::not_found(kind.label(), name)) } else { Ok(()) }
-}
+use crate::api::View;
 
 /// Shows a project the smaller of what the pool and the quota allow. A volume counts as used in full.
-pub(in crate::api) fn pool(state: &State, scope: &Scope, row: pb::PoolRow) -> pb::PoolRow {
-    let Some((quota, provisioned)) = quota_and_use(state, scope) else { return row };
+pub(in crate::api) fn pool(view: View<'_>, row: pb::PoolRow) -> pb::PoolRow {
+    let Some((quota, provisioned)) = quota_and_use(view) else { return row };
     let left = quota.saturating_sub(provisioned);
     let capacity_bytes = row.capacity_bytes.min(quota);
     let used_bytes = provisioned.min(capacity_bytes);
@@ -31,11 +22,11 @@ pub(in crate::api) fn pool(state: &State, scope: &Scope, row: pb::PoolRow) -> pb
 }
 
 /// Keeps the health and the MDMs. Findings about the objects of others keep only their code.
-pub(in crate::api) fn status(state: &State, scope: &Scope, mut status: pb::ClusterStatus) -> pb::ClusterStatus {
-    if !scope.is_project() {
+pub(in crate::api) fn status(view: View<'_>, mut status: pb::ClusterStatus) -> pb::ClusterStatus {
+    if !view.is_partial() {
         return status;
     }
-    let is_own = |kind: EntityKind, name: &str| scope.entity(state, kind, name).is_some();
+    let is_own = |kind: EntityKind, name: &str| view.entity(kind, name).is_some();
     status.components.retain(|it| {
         it.kind() == ComponentKind::Mdm || (it.kind() == ComponentKind::Sdc && is_own(EntityKind::Sdc, &it.name))
     });
@@ -53,7 +44,7 @@ pub(in crate::api) fn status(state: &State, scope: &Scope, mut status: pb::Clust
     status.awaited_sds = Vec::new();
     status.rebuilds_running = 0;
     status.rebuilds_waiting = 0;
-    if let Some((quota, provisioned)) = quota_and_use(state, scope) {
+    if let Some((quota, provisioned)) = quota_and_use(view) {
         status.capacity_bytes = status.capacity_bytes.min(quota);
         status.provisioned_bytes = provisioned;
         status.used_bytes = provisioned.min(status.capacity_bytes);
@@ -68,7 +59,8 @@ fn without_details(reason: pb::Reason) -> pb::Reason {
     pb::Reason { object: "cluster".to_owned(), why: format!("{cause}; {remedy}"), cause, remedy, since_ms: 0, ..reason }
 }
 
-fn quota_and_use(state: &State, scope: &Scope) -> Option<(u64, u64)> {
-    let quota = state.projects().by_name(&scope.0)?.quota_bytes;
-    Some((if quota == 0 { u64::MAX } else { quota }, state.projects().usage(&scope.0).bytes))
+fn quota_and_use(view: View<'_>) -> Option<(u64, u64)> {
+    let project = view.own_project()?;
+    let quota = project.quota_bytes;
+    Some((if quota == 0 { u64::MAX } else { quota }, view.state().projects().usage(&project.name).bytes))
 }

@@ -4,21 +4,19 @@
 use pflex_common::{certificate::ProcessRole, clock::wall_ms, display::format_duration, net::Peer};
 use pflex_mdm_core::state::State;
 use pflex_proto::{
-    auth::roles::{self, RequiredAccess},
+    auth::rules::{RequiredAccess, Rule},
     grpc_error_status::{self, Reason},
     ids::{ClusterGeneration, MdmId},
     pb::{ErrorCause, SupersedeRequest},
 };
 use tonic::{Status, codegen::http::HeaderMap};
 
-use crate::api::Api;
+use crate::api::{Mdm, auth::access_control::Admission};
 
-/// The methods by which MDMs of different generations find each other.
-pub(in crate::api) const ACROSS_GENERATIONS: [&str; 2] = ["/pflex.v1.Cluster/Identify", "/pflex.v1.Cluster/Supersede"];
 /// A generation is the second of its restore, and a request takes time to arrive.
 const RESTORE_TIME_MARGIN_MS: u64 = 3_000;
 
-impl Api {
+impl Admission {
     /// Refuses a request whose caller claims another cluster id, a newer generation, or revisions that this MDM lacks.
     pub(in crate::api) fn check_cluster(
         &self,
@@ -28,23 +26,64 @@ impl Api {
     ) -> Result<(), Status> {
         let text = |key: &str| headers.get(key).map(|value| String::from_utf8_lossy(value.as_bytes()));
         let cluster = text(grpc_error_status::CLUSTER_ID);
-        if let Some(theirs) = cluster.as_ref().filter(|theirs| theirs.parse().ok() != Some(self.cluster().0)) {
+        if let Some(theirs) = cluster.as_ref().filter(|theirs| theirs.parse().ok() != Some(self.mdm.cluster().0)) {
             return Err(self.wrong_cluster(&theirs.chars().take(40).collect::<String>()));
         }
-        if ACROSS_GENERATIONS.contains(&path) {
+        if Rule::of(path).crosses_generations {
             return Ok(());
         }
         let generation = text(grpc_error_status::CLUSTER_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(0);
         // A command line is no witness: it may have talked to a restored cluster that no server ever joined.
-        let is_daemon =
-            || matches!(roles::required_access(path), Some(RequiredAccess::Server | RequiredAccess::Component));
-        if generation > self.group().generation().get() && cluster.is_some() && is_daemon() && self.is_witness(peer) {
-            self.group().hear_of_generation(ClusterGeneration(generation));
+        let is_daemon = || matches!(Rule::of(path).access, RequiredAccess::Server | RequiredAccess::Component);
+        if generation > self.mdm.group().generation().get()
+            && cluster.is_some()
+            && is_daemon()
+            && self.is_trusted_peer(peer)
+        {
+            self.mdm.group().hear_of_generation(ClusterGeneration(generation));
         }
-        self.check_generation(generation)?;
-        self.check_caller_history(headers)
+        self.mdm.check_generation(generation)?;
+        self.rollback.check_caller_history(headers)
     }
 
+    pub(in crate::api) fn accept_supersession(
+        &self,
+        request: &SupersedeRequest,
+        peer: Option<&Peer>,
+    ) -> Result<(), Status> {
+        if request.cluster_id != self.mdm.cluster().as_bytes() {
+            return Err(self.wrong_cluster("another one"));
+        }
+        if !self.is_trusted_peer(peer) {
+            let what = "only an MDM or a server of the cluster can supersede this MDM";
+            return Err(grpc_error_status::status(Reason::NotAllowed, what));
+        }
+        self.mdm.group().hear_of_generation(ClusterGeneration(request.cluster_generation));
+        let refusal = || grpc_error_status::status(Reason::Precondition, "this MDM has no older generation");
+        self.mdm.group().superseded_by().get().map(drop).ok_or_else(refusal)
+    }
+
+    /// Whether the peer's word of a newer generation counts. A client's does not: one host could then stop the cluster.
+    fn is_trusted_peer(&self, peer: Option<&Peer>) -> bool {
+        let is_trusted = |state: &State| match peer.and_then(Peer::identity) {
+            Some(member) if member.cluster != self.mdm.cluster() => false,
+            // The restored cluster has MDMs that this one has never known.
+            Some(member) if member.role == ProcessRole::Mdm => !state.auth().is_removed_mdm(MdmId(member.id)),
+            Some(member) => {
+                member.role == ProcessRole::Sds && state.auth().process_name(member.role, member.id).is_some()
+            }
+            None => !state.auth().requires_authentication() || peer.is_some_and(Peer::is_cluster_process),
+        };
+        !peer.is_some_and(Peer::is_forbidden_plaintext) && self.mdm.read_local(is_trusted)
+    }
+
+    fn wrong_cluster(&self, theirs: &str) -> Status {
+        let what = format!("wrong cluster: this is cluster {}, but the caller belongs to {theirs}", self.mdm.cluster());
+        grpc_error_status::status(Reason::WrongCluster, what)
+    }
+}
+
+impl Mdm {
     /// Refuses the request if this MDM or its caller knows of a newer generation.
     pub(crate) fn check_generation(&self, theirs: u64) -> Result<(), Status> {
         let id = self.group().identity().node;
@@ -69,47 +108,11 @@ impl Api {
         Err(grpc_error_status::status(Reason::OlderGeneration, what))
     }
 
-    pub(in crate::api) fn accept_supersession(
-        &self,
-        request: &SupersedeRequest,
-        peer: Option<&Peer>,
-    ) -> Result<(), Status> {
-        if request.cluster_id != self.cluster().as_bytes() {
-            return Err(self.wrong_cluster("another one"));
-        }
-        if !self.is_witness(peer) {
-            let what = "only an MDM or a server of the cluster can supersede this MDM";
-            return Err(grpc_error_status::status(Reason::NotAllowed, what));
-        }
-        self.group().hear_of_generation(ClusterGeneration(request.cluster_generation));
-        let refusal = || grpc_error_status::status(Reason::Precondition, "this MDM has no older generation");
-        self.group().superseded_by().get().map(drop).ok_or_else(refusal)
-    }
-
     /// Whether a process that last followed an older generation this long ago did so after the restore.
     pub(in crate::api) fn followed_former_mdms(&self, ms_ago: Option<u64>) -> bool {
         let restored_at_ms = self.group().generation().get().saturating_mul(1_000);
         ms_ago.is_some_and(|ago| wall_ms().saturating_sub(ago) > restored_at_ms.saturating_add(RESTORE_TIME_MARGIN_MS))
             && self.read_local(|state| state.health().tracks_losses())
-    }
-
-    /// Whether the peer's word of a newer generation counts. A client's does not: one host could then stop the cluster.
-    fn is_witness(&self, peer: Option<&Peer>) -> bool {
-        let is_trusted = |state: &State| match peer.and_then(Peer::identity) {
-            Some(member) if member.cluster != self.cluster() => false,
-            // The restored cluster has MDMs that this one has never known.
-            Some(member) if member.role == ProcessRole::Mdm => !state.auth().is_removed_mdm(MdmId(member.id)),
-            Some(member) => {
-                member.role == ProcessRole::Sds && state.auth().process_name(member.role, member.id).is_some()
-            }
-            None => !state.auth().requires_authentication() || peer.is_some_and(Peer::is_cluster_process),
-        };
-        !peer.is_some_and(Peer::is_forbidden_plaintext) && self.read_local(is_trusted)
-    }
-
-    fn wrong_cluster(&self, theirs: &str) -> Status {
-        let what = format!("wrong cluster: this is cluster {}, but the caller belongs to {theirs}", self.cluster());
-        grpc_error_status::status(Reason::WrongCluster, what)
     }
 }
 

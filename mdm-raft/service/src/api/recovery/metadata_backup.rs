@@ -3,13 +3,15 @@
 use std::io::{self, Write};
 
 use pflex_common::clock::wall_ms;
-use pflex_proto::grpc_error_status::{self, Reason};
-use pflex_proto::pb::{BackupPart, SnapshotReply};
+use pflex_proto::{
+    grpc_error_status::{self, Reason},
+    pb::{BackupPart, SnapshotReply},
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::api::{Api, error};
+use crate::api::{Mdm, cluster::service::ClusterService, error};
 
 /// The maximum number of messages of a streamed metadata backup that are queued for one client.
 const MAX_QUEUED_PARTS: usize = 4;
@@ -18,7 +20,7 @@ const PART_BYTES: usize = 256 << 10;
 
 pub(crate) type BackupParts = ReceiverStream<Result<BackupPart, Status>>;
 
-impl Api {
+impl Mdm {
     /// Streams a point-in-time backup that includes everything acknowledged before the call. With `stale`, it has only
     /// what this MDM has applied.
     pub(in crate::api) async fn back_up(&self, stale: bool) -> Result<BackupParts, Status> {
@@ -46,15 +48,17 @@ impl Api {
         });
         Ok(ReceiverStream::new(parts))
     }
+}
 
+impl ClusterService {
     /// Builds a Raft snapshot of this MDM's state.
     pub(in crate::api) async fn build_snapshot(&self) -> Result<SnapshotReply, Status> {
-        self.require_leader()?;
-        if let Some(why) = self.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
-            let what = format!("MDM {} cannot build a Raft snapshot: {why}", self.group().identity().node);
+        self.mdm.require_leader()?;
+        if let Some(why) = self.mdm.group().disk_space().await.and_then(|space| space.snapshot_refusal()) {
+            let what = format!("MDM {} cannot build a Raft snapshot: {why}", self.mdm.group().identity().node);
             return Err(grpc_error_status::status(Reason::Precondition, what));
         }
-        let (last_index, bytes) = self.group().snapshot_now().await.ok_or_else(|| {
+        let (last_index, bytes) = self.mdm.group().snapshot_now().await.ok_or_else(|| {
             grpc_error_status::status(
                 Reason::UnknownOutcome,
                 "the Raft snapshot did not finish in time; it may still complete, so check the MDM's log",

@@ -6,7 +6,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -18,7 +18,7 @@ use pflex_proto::{
 };
 use tonic::{Status, codegen::http::HeaderMap};
 
-use crate::api::Api;
+use crate::api::Mdm;
 
 /// The maximum number of tracked callers that have seen newer metadata than this MDM.
 const MAX_TRACKED: usize = 64;
@@ -27,6 +27,22 @@ const MAX_LISTED: usize = 4;
 /// How long a caller that was refused for having seen newer metadata is remembered. It retries within seconds unless it
 /// has found the right MDMs or exited.
 const RETENTION: Duration = Duration::from_secs(10);
+
+/// Compares the history that callers have seen with this MDM's.
+#[derive(Clone)]
+pub(crate) struct RollbackDetector {
+    mdm: Mdm,
+    /// The callers recently refused because they have seen metadata revisions that this MDM lacks.
+    refused: Arc<Mutex<BTreeMap<String, (HistoryPosition, Instant)>>>,
+    /// The newest caller's revision that was found in this MDM's history. Revisions up to it from the same leadership
+    /// are accepted without locking the state, which may be busy applying.
+    verified: Arc<Mutex<HistoryPosition>>,
+    ahead: Arc<Ahead>,
+}
+
+/// The lowest revision beyond this MDM's log that a caller has seen, and when a caller first reported it.
+#[derive(Default)]
+struct Ahead(Mutex<Option<(Revision, Instant)>>);
 
 /// Whether this MDM's metadata history contains the revision that a caller has seen.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,32 +54,17 @@ enum HistoryCheck {
     Undecided,
 }
 
-/// The callers recently refused because they have seen metadata revisions that this MDM lacks.
-#[derive(Default)]
-pub(crate) struct RollbackDetector {
-    refused: Mutex<BTreeMap<String, (HistoryPosition, Instant)>>,
-    /// The newest caller's revision that was found in this MDM's history. Revisions up to it from the same leadership
-    /// are accepted without locking the state, which may be busy applying.
-    verified: Mutex<HistoryPosition>,
-    /// The lowest revision beyond this MDM's log that a caller has seen, and when a caller first reported it.
-    ahead: Mutex<Option<(Revision, Instant)>>,
-}
-
 impl RollbackDetector {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), refused: Arc::default(), verified: Arc::default(), ahead: Arc::default() }
+    }
+
     fn refused(&self) -> MutexGuard<'_, BTreeMap<String, (HistoryPosition, Instant)>> {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn verified(&self) -> MutexGuard<'_, HistoryPosition> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records that a caller has seen `revision`, beyond a log that ends at `last_log`. Returns a revision in between
-    /// and a time by which that one was committed.
-    fn committed_ahead(&self, revision: Revision, last_log: u64, now: Instant) -> (Revision, Instant) {
-        let mut ahead = self.ahead.lock().unwrap_or_else(PoisonError::into_inner);
-        let earlier = ahead.filter(|(earlier, _)| last_log < earlier.get() && *earlier <= revision);
-        *ahead.insert(earlier.unwrap_or((revision, now)))
     }
 
     fn record_refusal(&self, who: &str, point: HistoryPosition, now: Instant) {
@@ -86,9 +87,7 @@ impl RollbackDetector {
         let fresh = refused.iter().filter(|(_, (_, at))| now.duration_since(*at) < RETENTION);
         fresh.map(|(who, (point, _))| (who.clone(), *point)).collect()
     }
-}
 
-impl Api {
     /// Refuses a caller that has seen metadata revisions that this MDM lacks, a sign that the MDM's files were rolled
     /// back.
     pub(crate) fn check_caller_history(&self, headers: &HeaderMap) -> Result<(), Status> {
@@ -99,11 +98,10 @@ impl Api {
             return Ok(());
         };
         let who = || text(grpc_error_status::CALLER).unwrap_or("somebody").chars().take(80).collect::<String>();
-        if self.group().is_checking_rollback() && point.generation == self.group().generation() {
-            self.group().record_seen_revision(&who(), point.revision);
+        if self.mdm.group().is_checking_rollback() && point.generation == self.mdm.group().generation() {
+            self.mdm.group().record_seen_revision(&who(), point.revision);
         }
-        let detector = self.rollback_detector();
-        let verified = *detector.verified();
+        let verified = *self.verified();
         let has_mark = point.leadership != LeadershipMark::default();
         if has_mark
             && (verified.generation, verified.leadership) == (point.generation, point.leadership)
@@ -114,51 +112,51 @@ impl Api {
         match self.check_history_point(&point) {
             HistoryCheck::Present => {
                 if point.is_after(&verified) {
-                    *detector.verified() = point;
+                    *self.verified() = point;
                 }
                 return Ok(());
             }
-            HistoryCheck::Undecided => return Err(self.not_leader()),
+            HistoryCheck::Undecided => return Err(self.mdm.not_leader()),
             HistoryCheck::Missing => {}
         }
         let who = who();
-        detector.record_refusal(&who, point, Instant::now());
+        self.record_refusal(&who, point, Instant::now());
         let what = format!(
             "this MDM's files are older than the cluster: {who} has seen revision {}, which they lack (they \
                  are at {}); stop the MDM and put the current files back, or continue from these with `pflex \
                  cluster backup` and `pflex cluster restore`; if no files are left, use `pflex cluster restore \
                  --from-servers`",
             point.revision,
-            self.read_local(State::revision)
+            self.mdm.read_local(State::revision)
         );
         Err(grpc_error_status::status(Reason::OlderHistory, what))
     }
 
     fn check_history_point(&self, point: &HistoryPosition) -> HistoryCheck {
-        let (comparison, newest) =
-            self.read_local(|state| (state.recovery().compare_history(point), state.recovery().newest_leadership()));
+        let (comparison, newest) = self
+            .mdm
+            .read_local(|state| (state.recovery().compare_history(point), state.recovery().newest_leadership()));
         match comparison {
             HistoryMatch::Contains => HistoryCheck::Present,
             // The histories diverged: a different leadership wrote this revision here, so the caller's can never
             // arrive.
             HistoryMatch::Diverged => HistoryCheck::Missing,
             HistoryMatch::Behind => {
-                let last_log = self.group().status().last_log;
+                let last_log = self.mdm.group().status().last_log;
                 if last_log.is_some_and(|last| point.revision.get() <= last) {
                     // The Raft log has an unapplied entry at the revision that the caller has seen. It is the caller's
                     // entry if the same leadership wrote both. But a leadership that began before this process started
                     // may have continued elsewhere while the files here were rolled back.
                     let began_since = newest.is_some_and(|newest| {
-                        newest.mark == point.leadership && newest.from.get() > self.group().log_at_start()
+                        newest.mark == point.leadership && newest.from.get() > self.mdm.group().log_at_start()
                     });
                     return if began_since { HistoryCheck::Present } else { HistoryCheck::Undecided };
                 }
                 // A lagging member or a deposed leader may just not have the newest revisions yet. Only a leader that
                 // a quorum confirms after the caller's report must have them (safety rule S27).
-                let (revision, reported_at) =
-                    self.rollback_detector().committed_ahead(point.revision, last_log.unwrap_or(0), Instant::now());
-                let is_missing = self.group().is_confirmed_since(reported_at)
-                    && self.group().status().last_log.is_none_or(|last| last < revision.get());
+                let (revision, reported_at) = self.ahead.record(point.revision, last_log.unwrap_or(0), Instant::now());
+                let is_missing = self.mdm.group().is_confirmed_since(reported_at)
+                    && self.mdm.group().status().last_log.is_none_or(|last| last < revision.get());
                 if is_missing { HistoryCheck::Missing } else { HistoryCheck::Undecided }
             }
         }
@@ -167,16 +165,15 @@ impl Api {
     /// Returns a health reason if the MDMs' files are older than the metadata revisions that servers or clients have
     /// seen.
     pub(crate) fn missing_history(&self) -> Option<String> {
-        if let Some(committed) = self.group().missing_committed_index() {
+        if let Some(committed) = self.mdm.group().missing_committed_index() {
             return Some(format!(
                 "the files of MDM {} are older than the cluster, which reached log entry {committed}; start \
                      the MDM that has the newer entries, or if it is gone for good, run `pflex cluster backup \
                      --stale FILE` and `pflex cluster restore FILE`",
-                self.group().identity().node
+                self.mdm.group().identity().node
             ));
         }
         let lacking = self
-            .rollback_detector()
             .recent_refusals(Instant::now())
             .into_iter()
             .filter(|(_, point)| self.check_history_point(point) == HistoryCheck::Missing);
@@ -195,16 +192,26 @@ impl Api {
     }
 }
 
+impl Ahead {
+    /// Records that a caller has seen `revision`, beyond a log that ends at `last_log`. Returns a revision in between
+    /// and a time by which that one was committed.
+    fn record(&self, revision: Revision, last_log: u64, now: Instant) -> (Revision, Instant) {
+        let mut ahead = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let earlier = ahead.filter(|(earlier, _)| last_log < earlier.get() && *earlier <= revision);
+        *ahead.insert(earlier.unwrap_or((revision, now)))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_revision_is_dated_by_the_first_report_that_the_log_still_lacks() {
-        let detector = RollbackDetector::default();
+        let ahead = Ahead::default();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let report = |revision, last_log, seconds| detector.committed_ahead(Revision(revision), last_log, at(seconds));
+        let report = |revision, last_log, seconds| ahead.record(Revision(revision), last_log, at(seconds));
         assert_eq!(report(20, 10, 0), (Revision(20), at(0)));
         assert_eq!(report(25, 10, 1), (Revision(20), at(0)), "retries and later revisions do not restart the wait");
         assert_eq!(report(15, 10, 2), (Revision(15), at(2)));

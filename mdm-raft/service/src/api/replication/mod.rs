@@ -6,11 +6,8 @@ mod service;
 mod worker_messages;
 mod worker_service;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use pflex_proto::ids::SdcId;
-
-pub(super) use self::worker_messages::assignments;
 use pflex_mdm_core::{
     command::{
         Body,
@@ -18,23 +15,55 @@ use pflex_mdm_core::{
     },
     state::State,
 };
+use pflex_proto::ids::SdcId;
 
-use crate::api::Api;
+use super::{Mdm, transfer_workers::Workers};
+
+pub(super) use self::worker_messages::assignments;
 
 const ASSIGN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Gives each replication a live worker while this MDM is the leader, until it shuts down.
-pub(super) async fn assign_workers(api: Api) {
-    while api.shutdown().run_until_cancelled(tokio::time::sleep(ASSIGN_INTERVAL)).await.is_some() {
-        if api.require_caught_up_leader().is_err() {
-            continue;
-        }
-        api.read_local(|state| api.workers().retain(|sdc| state.sdc(sdc).is_some()));
-        while let Some(assign) = api.read_local(|state| next_assignment(&api, state)) {
-            if api.propose(None, body(Action::AssignWorker(assign))).await.is_err() {
-                break;
+/// Serves `Replications` and `ReplicationWorkers`.
+#[derive(Clone)]
+pub(crate) struct ReplicationService {
+    mdm: Mdm,
+    workers: Arc<Workers>,
+}
+
+impl ReplicationService {
+    pub(in crate::api) fn new(mdm: &Mdm, workers: &Arc<Workers>) -> Self {
+        Self { mdm: mdm.clone(), workers: Arc::clone(workers) }
+    }
+
+    /// Gives each replication a live worker while this MDM is the leader, until it shuts down.
+    pub(super) async fn assign_workers(self) {
+        while self.mdm.shutdown().run_until_cancelled(tokio::time::sleep(ASSIGN_INTERVAL)).await.is_some() {
+            if self.mdm.require_caught_up_leader().is_err() {
+                continue;
+            }
+            self.mdm.read_local(|state| self.workers.retain(|sdc| state.sdc(sdc).is_some()));
+            while let Some(assign) = self.mdm.read_local(|state| self.next_assignment(state)) {
+                if self.mdm.propose_own(body(Action::AssignWorker(assign))).await.is_err() {
+                    break;
+                }
             }
         }
+    }
+
+    /// Finds a replication without a usable worker, and the live worker of its peer that has the fewest replications.
+    fn next_assignment(&self, state: &State) -> Option<proto::AssignReplicationWorker> {
+        let load = |sdc_id: &u32| state.replications().all_replications().filter(|it| it.worker == *sdc_id).count();
+        state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(
+            |replication| {
+                let peer = state.replications().peer(replication.peer_id)?;
+                let current = SdcId(replication.worker);
+                if peer.has_worker(current) && !self.workers.is_gone(current) {
+                    return None;
+                }
+                let live = peer.workers.iter().map(|it| it.sdc_id).filter(|sdc| self.workers.is_alive(SdcId(*sdc)));
+                Some(proto::AssignReplicationWorker { replication_id: replication.id, sdc_id: live.min_by_key(load)? })
+            },
+        )
     }
 }
 
@@ -42,22 +71,6 @@ pub(super) async fn assign_workers(api: Api) {
 /// no further point would be due until that time, while the lag showed 0.
 const fn age_ms(taken_at_ms: u64, now_ms: u64) -> u64 {
     now_ms.abs_diff(taken_at_ms)
-}
-
-/// Finds a replication without a usable worker, and the live worker of its peer that has the fewest replications.
-fn next_assignment(api: &Api, state: &State) -> Option<proto::AssignReplicationWorker> {
-    let load = |sdc_id: &u32| state.replications().all_replications().filter(|it| it.worker == *sdc_id).count();
-    state.replications().all_replications().filter(|it| it.is_driven_here() && !state.is_recovering()).find_map(
-        |replication| {
-            let peer = state.replications().peer(replication.peer_id)?;
-            let current = SdcId(replication.worker);
-            if peer.has_worker(current) && !api.workers().is_gone(current) {
-                return None;
-            }
-            let live = peer.workers.iter().map(|it| it.sdc_id).filter(|sdc| api.workers().is_alive(SdcId(*sdc)));
-            Some(proto::AssignReplicationWorker { replication_id: replication.id, sdc_id: live.min_by_key(load)? })
-        },
-    )
 }
 
 fn body(action: Action) -> Body {

@@ -14,10 +14,9 @@ use pflex_proto::{
     pb::{self, PeerState, ReplicationState},
 };
 
-use super::worker_messages::is_idle_standby;
-use crate::api::Api;
+use super::{ReplicationService, worker_messages::is_idle_standby};
 
-impl Api {
+impl ReplicationService {
     pub(crate) fn peer_rows(&self, state: &State) -> Vec<pb::Peer> {
         state.replications().all_peers().map(|peer| self.peer_row(state, peer)).collect()
     }
@@ -56,11 +55,11 @@ impl Api {
             return unpaired("its token expired before it was used");
         }
         let workers = || peer.workers.iter().map(|worker| SdcId(worker.sdc_id));
-        let reports: Vec<_> = workers().filter_map(|sdc| self.workers().peer_status(sdc, peer.id)).collect();
+        let reports: Vec<_> = workers().filter_map(|sdc| self.workers.peer_status(sdc, peer.id)).collect();
         // A leader that has no reports yet, and a follower, assume that nothing has changed.
-        let problem = if self.require_leader().is_err() || reports.iter().any(|report| report.problem.is_empty()) {
+        let problem = if self.mdm.require_leader().is_err() || reports.iter().any(|report| report.problem.is_empty()) {
             String::new()
-        } else if workers().all(|sdc| self.workers().is_gone(sdc) || state.sdc(sdc).is_none()) {
+        } else if workers().all(|sdc| self.workers.is_gone(sdc) || state.sdc(sdc).is_none()) {
             "none of its workers is running; start one of these clients, or name others with `pflex peer set`"
                 .to_owned()
         } else {
@@ -81,7 +80,7 @@ impl Api {
         // A paused primary may be connected to another worker than the one that received its last transfer.
         let others = peer.iter().filter(|_| replication.is_standby).flat_map(|peer| &peer.workers);
         let mut reporters = [worker].into_iter().chain(others.map(|other| SdcId(other.sdc_id)));
-        let report = reporters.find_map(|sdc| self.workers().replication_status(sdc, replication.id));
+        let report = reporters.find_map(|sdc| self.workers.replication_status(sdc, replication.id));
         let report = report.unwrap_or_default();
         let peer_problem = peer.map(|peer| (peer, self.peer_state(state, peer).1)).filter(|(_, why)| !why.is_empty());
         let problem = match peer_problem {
@@ -94,7 +93,7 @@ impl Api {
         let mut links = peer.iter().flat_map(|peer| &peer.workers);
         let has_no_primary = is_idle_standby(replication, wall_ms())
             && links.any(|worker| {
-                let link = self.workers().peer_status(SdcId(worker.sdc_id), replication.peer_id);
+                let link = self.workers.peer_status(SdcId(worker.sdc_id), replication.peer_id);
                 link.is_some_and(|link| link.without_primary.contains(&replication.uuid))
             });
         pb::Replication {
@@ -125,17 +124,11 @@ impl Api {
             Finding::new(Code::PeerUnreachable, severity, Noun::Peer.named(&peer.name), peer.problem)
         });
         let mut found = Vec::from_iter(peers);
-        let reports = self.workers().key_reports(true);
+        let reports = self.workers.key_reports(true);
         for replication in state.replications().all_replications() {
             let row = self.replication_row(state, replication);
             found.extend(finding(&row));
-            found.extend(standbys::findings(
-                state,
-                replication,
-                &row.problem,
-                &self.workers().declined_keys(),
-                &reports,
-            ));
+            found.extend(standbys::findings(state, replication, &row.problem, &self.workers.declined_keys(), &reports));
         }
         found
     }

@@ -16,25 +16,26 @@ use pflex_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{body, peer_token::fingerprint, worker_messages::side};
-use crate::api::Api;
+use super::{ReplicationService, body, peer_token::fingerprint, worker_messages::side};
+use crate::api::Call;
 
 /// The first transfer of a volume leaves this much of the pool to the standby's own applications (S35).
 const RESERVE_PERCENT: u64 = 10;
 
 #[tonic::async_trait]
-impl ReplicationWorkers for Api {
+impl ReplicationWorkers for ReplicationService {
     async fn confirm_peer(&self, request: Request<pb::ConfirmPeerRequest>) -> Reply<pb::WorkerAck> {
+        let call = &Call::of(&request)?;
         let pb::ConfirmPeerRequest { sdc_id, peer_id, fingerprint: presented, secret, cluster_id, addresses } =
             request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        call.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let find = |state: &State| {
             Ok::<_, Status>((
                 own_peer(state, sdc_id, peer_id)?.clone(),
                 state.replications().keys_of_peer(peer_id).cloned(),
             ))
         };
-        let (peer, keys) = self.read(false, find).await?.1?;
+        let (peer, keys) = call.read(false, find).await?.1?;
         // Comparing hashes keeps the time independent of the secret.
         let has_secret =
             keys.is_some_and(|keys| !keys.secret.is_empty() && fingerprint(&keys.secret) == fingerprint(&secret));
@@ -44,15 +45,15 @@ impl ReplicationWorkers for Api {
         };
         if !is_authentic
             || presented.len() != ring::digest::SHA256_OUTPUT_LEN
-            || cluster_id.len() != self.cluster().as_bytes().len()
+            || cluster_id.len() != self.mdm.cluster().as_bytes().len()
         {
             let what = format!(
                 "peer {}: the token is wrong, expired or already used; create a new one with `pflex peer invite`",
                 peer.name
             );
-            return Err(
-                self.audit_denial(&format!("peer {}", peer.name), grpc_error_status::status(Reason::NotLoggedIn, what))
-            );
+            return Err(self
+                .mdm
+                .audit_denial(&format!("peer {}", peer.name), grpc_error_status::status(Reason::NotLoggedIn, what)));
         }
         if !peer.is_paired || (&peer.cluster_id, &peer.addresses) != (&cluster_id, &addresses) {
             let confirm = proto::ConfirmPeer {
@@ -62,53 +63,59 @@ impl ReplicationWorkers for Api {
                 cluster_id,
                 addresses,
             };
-            self.propose(None, body(Action::ConfirmPeer(confirm))).await?;
+            call.propose(None, body(Action::ConfirmPeer(confirm))).await?;
         }
         Ok(Response::new(pb::WorkerAck {}))
     }
 
     async fn show(&self, request: Request<pb::PeerReplication>) -> Reply<pb::ReplicationSide> {
-        let call = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
-        self.read(false, |state| current_side(state, &call)).await?.1.map(Response::new)
+        let call = &Call::of(&request)?;
+        let reference = request.into_inner();
+        call.check_caller_identity(ProcessRole::Sdc, reference.sdc_id)?;
+        call.read(false, |state| current_side(state, &reference)).await?.1.map(Response::new)
     }
 
     async fn take_point(&self, request: Request<pb::TakePointRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let pb::TakePointRequest { replication, point_id, peer_point_ids } = request.into_inner();
-        let (call, volumes) = self.volumes_of_call(replication)?;
+        let (reference, volumes) = self.volumes_of_call(call, replication)?;
         {
-            let turn = self.internal_turn(&volumes).await;
-            self.require_leader()?;
+            let turn = self.mdm.internal_turn(&volumes).await;
+            self.mdm.require_leader()?;
             // The wait may have been for this point's own barrier. If that is still open, the worker asks again. After
             // an error it would ask for a new point instead, which discards this one as soon as it is complete.
-            let known = self.read_local(|state| current_side(state, &call))?;
+            let known = self.mdm.read_local(|state| current_side(state, &reference))?;
             if turn.is_err() || known.points.iter().any(|point| point.id == point_id) {
                 return Ok(Response::new(known));
             }
-            self.step(Some(call.clone()), point_id, Step::TakePoint(proto::TakePoint { peer_point_ids })).await?;
+            self.step(call, Some(reference.clone()), point_id, Step::TakePoint(proto::TakePoint { peer_point_ids }))
+                .await?;
         }
         // Saves the worker a retry. If the barrier takes longer, the reply lacks the point.
-        drop(self.internal_turn(&volumes).await);
-        self.read_local(|state| current_side(state, &call)).map(Response::new)
+        drop(self.mdm.internal_turn(&volumes).await);
+        self.mdm.read_local(|state| current_side(state, &reference)).map(Response::new)
     }
 
     async fn confirm_point(&self, request: Request<pb::ConfirmPointRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let pb::ConfirmPointRequest { replication, point_id, bytes, duration_ms } = request.into_inner();
-        self.step(replication, point_id, Step::ConfirmPoint(proto::TransferTotals { bytes, duration_ms })).await
+        self.step(call, replication, point_id, Step::ConfirmPoint(proto::TransferTotals { bytes, duration_ms })).await
     }
 
     async fn record_peer_role(&self, request: Request<pb::RecordPeerRoleRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let is_primary = request.get_ref().role() == pb::ReplicationRole::Primary;
-        let call = request.into_inner().replication.unwrap_or_default();
+        let reference = request.into_inner().replication.unwrap_or_default();
         // Workers repeat this call throughout a split brain, which must not fill the Raft log.
-        let known = self.show(Request::new(call.clone())).await?;
+        let known = self.show(call.request(reference.clone())).await?;
         if is_primary && known.get_ref().split_brain {
             return Ok(known);
         }
-        self.step(Some(call), 0, Step::PeerIsPrimary(is_primary)).await
+        self.step(call, Some(reference), 0, Step::PeerIsPrimary(is_primary)).await
     }
 
     async fn begin_receive(&self, request: Request<pb::BeginReceiveRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let pb::BeginReceiveRequest {
             replication,
             name,
@@ -129,61 +136,72 @@ impl ReplicationWorkers for Api {
             settings: volume.settings,
             is_recovered: volume.is_recovered,
         };
-        let call = self.volumes_of_call(replication)?.0;
+        let reference = self.volumes_of_call(call, replication)?.0;
         let mut volumes = Vec::from_iter(volumes.into_iter().map(offer));
-        self.read_local(|state| self.keep_readable_keys(state, &call, &mut volumes))?;
+        self.mdm.read_local(|state| self.keep_readable_keys(state, &reference, &mut volumes))?;
         let begin = proto::BeginReceive { name, rpo_ms, bandwidth_limit, age_ms, base_point_id, volumes };
-        self.step(Some(call), id, Step::BeginReceive(begin)).await
+        self.step(call, Some(reference), id, Step::BeginReceive(begin)).await
     }
 
     async fn checkpoint_receive(&self, request: Request<pb::CheckpointReceiveRequest>) -> Reply<pb::WorkerAck> {
+        let call = &Call::of(&request)?;
         let pb::CheckpointReceiveRequest { replication, point_id, position, first_volume_id, remaining_bytes } =
             request.into_inner();
         let pb::TransferPosition { volume_index, offset } = position.unwrap_or_default();
         let checkpoint = proto::CheckpointReceive { first_volume_id, volume_index, offset };
         if remaining_bytes > 0 {
-            self.check_transfer_fits(&self.volumes_of_call(replication.clone())?.0, remaining_bytes)?;
+            self.check_transfer_fits(&self.volumes_of_call(call, replication.clone())?.0, remaining_bytes)?;
         }
-        self.step(replication, point_id, Step::CheckpointReceive(checkpoint)).await?;
+        self.step(call, replication, point_id, Step::CheckpointReceive(checkpoint)).await?;
         Ok(Response::new(pb::WorkerAck {}))
     }
 
     async fn commit_receive(&self, request: Request<pb::CommitReceiveRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let pb::CommitReceiveRequest { replication, point_id, bytes, duration_ms, first_volume_id, late_ms } =
             request.into_inner();
         // A correction of milliseconds is no reason to rule out a downgrade.
-        let can_correct = self.read_local(|state| state.position().command_version_used >= POINT_TIME_VERSION);
+        let can_correct = self.mdm.read_local(|state| state.position().command_version_used >= POINT_TIME_VERSION);
         let totals = Some(proto::TransferTotals { bytes, duration_ms });
         let commit = proto::CommitReceive { first_volume_id, totals, late_ms: if can_correct { late_ms } else { 0 } };
-        self.step(replication, point_id, Step::CommitReceive(commit)).await
+        self.step(call, replication, point_id, Step::CommitReceive(commit)).await
     }
 
     async fn accept_handover(&self, request: Request<pb::AcceptHandoverRequest>) -> Reply<pb::ReplicationSide> {
+        let call = &Call::of(&request)?;
         let pb::AcceptHandoverRequest { replication, point_id } = request.into_inner();
-        self.step(replication, point_id, Step::AcceptHandover(proto::AcceptHandover {})).await
+        self.step(call, replication, point_id, Step::AcceptHandover(proto::AcceptHandover {})).await
     }
 }
 
-impl Api {
-    async fn step(&self, call: Option<pb::PeerReplication>, point_id: u64, step: Step) -> Reply<pb::ReplicationSide> {
-        let call = call.unwrap_or_default();
-        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
-        let pb::PeerReplication { sdc_id, peer_id, uuid } = call.clone();
-        self.propose(None, body(Action::Step(proto::WorkerStep { sdc_id, peer_id, uuid, point_id, step: Some(step) })))
+impl ReplicationService {
+    async fn step(
+        &self,
+        call: &Call,
+        reference: Option<pb::PeerReplication>,
+        point_id: u64,
+        step: Step,
+    ) -> Reply<pb::ReplicationSide> {
+        let reference = reference.unwrap_or_default();
+        call.check_caller_identity(ProcessRole::Sdc, reference.sdc_id)?;
+        let pb::PeerReplication { sdc_id, peer_id, uuid } = reference.clone();
+        call.propose(None, body(Action::Step(proto::WorkerStep { sdc_id, peer_id, uuid, point_id, step: Some(step) })))
             .await?;
-        self.read_local(|state| current_side(state, &call)).map(Response::new)
+        self.mdm.read_local(|state| current_side(state, &reference)).map(Response::new)
     }
 
     fn keep_readable_keys(
         &self,
         state: &State,
-        call: &pb::PeerReplication,
+        reference: &pb::PeerReplication,
         offers: &mut [proto::OfferedVolume],
     ) -> Result<(), Status> {
-        let peer = own_peer(state, call.sdc_id, call.peer_id)?;
-        let Some(replication) = state.replications().replication_with_peer(peer.id, &call.uuid) else { return Ok(()) };
-        let reports = self.workers().key_reports(false);
-        let are_all = self.workers().have_all_polled();
+        let peer = own_peer(state, reference.sdc_id, reference.peer_id)?;
+        let Some(replication) = state.replications().replication_with_peer(peer.id, &reference.uuid) else {
+            return Ok(());
+        };
+        let reports = self.workers.key_reports(false);
+        let are_all = self.workers.have_all_polled();
         for offer in offers.iter_mut().filter(|offer| (1..=MAX_WRAPPED_KEY_BYTES).contains(&offer.wrapped_key.len())) {
             let Some((_, volume)) =
                 state.replications().members_of(replication).find(|(member, _)| member.id == offer.member)
@@ -192,15 +210,16 @@ impl Api {
             };
             let held = &state.replications().newest_content(replication, volume).wrapped_key;
             let offered = offer.wrapped_key.clone();
-            offer.wrapped_key = self.workers().declined_keys().choose(volume.id, held, offered, &reports, are_all);
+            offer.wrapped_key = self.workers.declined_keys().choose(volume.id, held, offered, &reports, are_all);
         }
         Ok(())
     }
 
-    fn check_transfer_fits(&self, call: &pb::PeerReplication, bytes: u64) -> Result<(), Status> {
-        let devices = self.device_reports();
-        let shortage = self.read_local(|state| {
-            let incoming = state.replications().replication_with_peer(call.peer_id, &call.uuid)?.incoming.as_ref()?;
+    fn check_transfer_fits(&self, reference: &pb::PeerReplication, bytes: u64) -> Result<(), Status> {
+        let devices = self.mdm.device_reports();
+        let shortage = self.mdm.read_local(|state| {
+            let incoming =
+                state.replications().replication_with_peer(reference.peer_id, &reference.uuid)?.incoming.as_ref()?;
             let staging = incoming.volumes.iter().find(|it| !it.is_incremental)?.staging_volume_id;
             let pool = state.pool(state.volume(VolumeId(staging))?.pool)?;
             let space = state.capacity().pool_space(pool, &devices);
@@ -219,20 +238,21 @@ impl Api {
 
     fn volumes_of_call(
         &self,
-        call: Option<pb::PeerReplication>,
+        call: &Call,
+        reference: Option<pb::PeerReplication>,
     ) -> Result<(pb::PeerReplication, Vec<VolumeId>), Status> {
-        let call = call.unwrap_or_default();
-        self.check_caller_identity(ProcessRole::Sdc, call.sdc_id)?;
-        self.require_caught_up_leader()?;
-        let volumes = self.read_local(|state| {
+        let reference = reference.unwrap_or_default();
+        call.check_caller_identity(ProcessRole::Sdc, reference.sdc_id)?;
+        self.mdm.require_caught_up_leader()?;
+        let volumes = self.mdm.read_local(|state| {
             let members = state
                 .replications()
-                .replication_with_peer(call.peer_id, &call.uuid)
+                .replication_with_peer(reference.peer_id, &reference.uuid)
                 .into_iter()
                 .flat_map(|it| &it.members);
             members.map(|member| VolumeId(member.volume_id)).collect()
         });
-        Ok((call, volumes))
+        Ok((reference, volumes))
     }
 }
 
@@ -246,9 +266,9 @@ fn own_peer(state: &State, sdc_id: u32, peer_id: u64) -> Result<&Peer, Status> {
     })
 }
 
-fn current_side(state: &State, call: &pb::PeerReplication) -> Result<pb::ReplicationSide, Status> {
-    let peer = own_peer(state, call.sdc_id, call.peer_id)?;
-    let replication = state.replications().replication_with_peer(peer.id, &call.uuid);
+fn current_side(state: &State, reference: &pb::PeerReplication) -> Result<pb::ReplicationSide, Status> {
+    let peer = own_peer(state, reference.sdc_id, reference.peer_id)?;
+    let replication = state.replications().replication_with_peer(peer.id, &reference.uuid);
     let missing =
         || grpc_error_status::status(Reason::NotFound, format!("peer {}: it has no such replication", peer.name));
     Ok(side(state, replication.ok_or_else(missing)?, wall_ms(), true))

@@ -25,15 +25,11 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use super::joining::process_role;
+use super::joining::{JoiningService, process_role};
 use crate::{
     api::{
-        Api,
-        auth::{
-            access_control::Caller,
-            users::{created_id, is_past},
-        },
-        cluster::membership::Members,
+        Call,
+        auth::users::{created_id, is_past},
         convert,
     },
     daemon_ports,
@@ -49,18 +45,19 @@ const MAX_MDMS_PER_FAULT_SET: usize = 3;
 /// Covers one lost SYN.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Api {
+impl JoiningService {
     pub(super) async fn create_invitation(
         &self,
+        call: &Call,
         request: pb::InviteRequest,
     ) -> Result<pb::CreateJoinTokenReply, Status> {
         if !(1..=MAX_HOSTS).contains(&request.hosts) {
             return Err(status(Reason::Invalid, format!("an invitation is for 1 to {MAX_HOSTS} hosts")));
         }
         // An invited MDM joins as a spare.
-        self.read(false, |_| ()).await?;
-        self.members().require_command_version(SPARES_VERSION).await?;
-        let secret = bearer::with_lifetime(self.derive_secret(request.request, "invitation")?, request.valid_ms);
+        call.read(false, |_| ()).await?;
+        self.mdm.members().require_command_version(SPARES_VERSION).await?;
+        let secret = bearer::with_lifetime(self.mdm.derive_secret(request.request, "invitation")?, request.valid_ms);
         let hash = bearer::hash(&secret);
         let create = |role| {
             let of_server = |text: &String| if role == ProcessRole::Sds { text.clone() } else { String::new() };
@@ -74,43 +71,49 @@ impl Api {
                 project: String::new(),
             })
         };
-        let first = created_id(self.propose_once(request.request, create(HOST_ROLES[0])).await?)?;
+        let first = created_id(call.propose_once(request.request, create(HOST_ROLES[0])).await?)?;
         for role in HOST_ROLES {
             // A retried call finds the tokens of its earlier attempt, and adds only the missing ones.
             let count = |state: &State| sharing(state, TokenHash(hash)).filter(|token| token.part == role).count();
-            for _ in self.read_local(count)..request.hosts as usize {
-                self.propose_once(None, create(role)).await?;
+            for _ in self.mdm.read_local(count)..request.hosts as usize {
+                call.propose_once(None, create(role)).await?;
             }
         }
         self.token_reply(Bearer::new(first, secret))
     }
 
     /// Deletes the unused tokens that share a secret with the token `id`.
-    pub(super) async fn revoke_invitation(&self, id: JoinTokenId) -> Result<(), Status> {
+    pub(super) async fn revoke_invitation(&self, call: &Call, id: JoinTokenId) -> Result<(), Status> {
         let others = |state: &State| -> Vec<JoinTokenId> {
             let named = state.auth().all_join_tokens().filter(|token| token.id == id);
             let all = named.flat_map(|named| sharing(state, named.hash));
             all.filter(|token| token.id != id && token.used.is_none()).map(|token| token.id).collect()
         };
-        for other in self.read(false, others).await?.1 {
-            self.propose_once(None, Body::DeleteJoinToken(proto::DeleteJoinToken { id: other.0 })).await?;
+        for other in call.read(false, others).await?.1 {
+            call.propose_once(None, Body::DeleteJoinToken(proto::DeleteJoinToken { id: other.0 })).await?;
         }
         Ok(())
     }
 
     /// Returns the token that admits this process, or has already admitted it.
-    pub(super) fn admitting_token(&self, secret: &Bearer, role: ProcessRole, key: &[u8]) -> Result<JoinToken, Status> {
+    pub(super) fn admitting_token(
+        &self,
+        call: &Call,
+        secret: &Bearer,
+        role: ProcessRole,
+        key: &[u8],
+    ) -> Result<JoinToken, Status> {
         let id = JoinTokenId(secret.id());
         let hash = TokenHash(secret.hash());
-        let now = self.log_time();
+        let now = self.mdm.log_time();
         let check = |state: &State| {
             let token = (choose(state, (id, hash), role, key), hash);
             let token = state.auth().check_join_token(JoinApplicant { token, part: role, public_key: key }, now)?;
             let expiry = state.auth().join_token_wall_expiry(token, secret.lifetime_ms());
             if is_past(expiry) { Err(JoinRejection::Expired) } else { Ok(token.clone()) }
         };
-        self.read_local(check).map_err(|rejection| {
-            let is_invitation = self.read_local(|state| is_invitation(state, (id, hash)));
+        self.mdm.read_local(check).map_err(|rejection| {
+            let is_invitation = self.mdm.read_local(|state| is_invitation(state, (id, hash)));
             let what = match rejection {
                 JoinRejection::Expired if is_invitation => {
                     "this invitation has expired; create a new one with `pflex setup invite`".to_owned()
@@ -124,20 +127,25 @@ impl Api {
                     format!("{rejection}; create a new one with `pflex cluster join-token create --role {role}`")
                 }
             };
-            self.refuse_join(what)
+            self.refuse_join(call, what)
         })
     }
 
-    pub(super) fn parse_join_secret(&self, token: &str) -> Result<Bearer, Status> {
-        token.parse().map_err(|error: bearer::ParseBearerError| self.refuse_join(error.to_string()))
+    pub(super) fn parse_join_secret(&self, call: &Call, token: &str) -> Result<Bearer, Status> {
+        token.parse().map_err(|error: bearer::ParseBearerError| self.refuse_join(call, error.to_string()))
     }
 
-    pub(super) async fn check_applicant(&self, request: pb::CheckJoinRequest) -> Result<pb::CheckJoinReply, Status> {
-        self.require_caught_up_leader()?;
+    pub(super) async fn check_applicant(
+        &self,
+        call: &Call,
+        request: pb::CheckJoinRequest,
+    ) -> Result<pb::CheckJoinReply, Status> {
+        self.mdm.require_caught_up_leader()?;
         let invalid = |what: &str| status(Reason::Invalid, what);
         let role = process_role(request.kind()).ok_or_else(|| invalid("the role must be mdm, sds, sdc or mgmt"))?;
-        let token = self.admitting_token(&self.parse_join_secret(&request.token)?, role, &request.public_key)?;
-        self.signer()?;
+        let token =
+            self.admitting_token(call, &self.parse_join_secret(call, &request.token)?, role, &request.public_key)?;
+        self.mdm.signer()?;
         let endpoints = daemon_endpoints(&request.addresses).ok_or_else(|| {
             invalid(&format!("give up to {MAX_ADDRESSES} addresses as HOST:PORT, with one host and default ports"))
         })?;
@@ -146,44 +154,44 @@ impl Api {
             (!matches!(connected, Ok(Ok(_)))).then(|| endpoint.to_string())
         }));
         let unreachable = unreachable.await.into_iter().flatten().collect();
-        let is_taken = self.read_local(|state| state.auth().is_name_taken(role, &request.name));
+        let is_taken = self.mdm.read_local(|state| state.auth().is_name_taken(role, &request.name));
         let host = request.addresses.first().and_then(|address| remote_host(address));
-        let takes_over = self.members().takes_over(&token, &request.name, host.as_slice()).await?;
+        let takes_over = self.takes_over(&token, &request.name, host.as_slice()).await?;
         let has_no_address = |state: &State| matches!(state.hosts().holder_of(role, &request.name), Some((None, _)));
         let of_server = |it: &&JoinToken| it.part == ProcessRole::Sds;
-        let fault_set = self.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
-        let fault_set = fault_set.filter(|set| !set.is_empty()).or_else(|| self.members().fault_set_at(host?));
+        let fault_set =
+            self.mdm.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
+        let fault_set = fault_set.filter(|set| !set.is_empty()).or_else(|| self.fault_set_at(host?));
         let fault_set = fault_set.unwrap_or_default();
         Ok(pb::CheckJoinReply {
             wall_ms: wall_ms(),
             name_taken: is_taken && token.used.is_none() && token.name.is_empty() && !takes_over,
             unreachable,
-            admits_spare: self.members().admits_mdm_at(host, &fault_set),
-            cluster_id: self.cluster().as_bytes().to_vec(),
+            admits_spare: self.admits_mdm_at(host, &fault_set),
+            cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             takes_over,
-            holder_has_no_address: takes_over && self.read_local(has_no_address),
+            holder_has_no_address: takes_over && self.mdm.read_local(has_no_address),
             fault_set,
         })
     }
 
-    fn refuse_join(&self, what: String) -> Status {
-        self.audit_denial(&Caller::current().address, status(Reason::NotAllowed, what))
+    fn refuse_join(&self, call: &Call, what: String) -> Status {
+        self.mdm.audit_denial(&call.caller().address, status(Reason::NotAllowed, what))
     }
-}
 
-impl Members {
-    /// Whether an applicant at one of `hosts` is the reinstalled holder of `name`: it has an invitation, and that daemon's
-    /// address if any is known. Fails while that daemon is active, so that a quick reinstallation does not get another name.
+    /// Whether an applicant at one of `hosts` is the reinstalled holder of `name`: it has an invitation, and that
+    /// daemon's address if any is known. Fails while that daemon is active, so that a quick reinstallation does not get
+    /// another name.
     pub(super) async fn takes_over(&self, token: &JoinToken, name: &str, hosts: &[&str]) -> Result<bool, Status> {
         let is_same = |one: &str, other: &str| one.trim_matches(['[', ']']) == other.trim_matches(['[', ']']);
-        let is_active = self.read_local(|state| {
+        let is_active = self.mdm.read_local(|state| {
             let (host, is_active) = state.hosts().holder_of(token.part, name)?;
             let applies = token.used.is_none() && is_invitation(state, (token.id, token.hash));
             (applies && host.is_none_or(|host| hosts.iter().any(|own| is_same(own, host)))).then_some(is_active)
         });
         match is_active {
             None => Ok(false),
-            Some(false) => Ok(self.require_command_version(NODES_VERSION).await.is_ok()),
+            Some(false) => Ok(self.mdm.members().require_command_version(NODES_VERSION).await.is_ok()),
             Some(true) => {
                 let what = format!("{} {name} is still active at this address", token.part);
                 Err(status(Reason::AlreadyExists, format!("{what}; after a reinstallation, try again in a minute")))
@@ -193,18 +201,18 @@ impl Members {
 
     /// Returns the fault set of the member at `host`, which would be lost when a reinstallation replaces that member.
     fn fault_set_at(&self, host: &str) -> Option<String> {
-        let mut members = self.group().quorum().members.into_iter();
+        let mut members = self.mdm.group().quorum().members.into_iter();
         let set = members.find(|member| remote_host(&member.node.api_address) == Some(host))?.fault_set?;
-        self.read_local(|state| Some(state.fault_set(set)?.name.clone()))
+        self.mdm.read_local(|state| Some(state.fault_set(set)?.name.clone()))
     }
 
     /// An MDM at the address of a member replaces that member, so there is always room for it.
     fn admits_mdm_at(&self, host: Option<&str>, fault_set: &str) -> bool {
-        let members = self.group().quorum().members;
-        let set = self.read_local(|state| state.fault_set_by_name(fault_set).map(|set| set.id));
+        let members = self.mdm.group().quorum().members;
+        let set = self.mdm.read_local(|state| state.fault_set_by_name(fault_set).map(|set| set.id));
         let beside = members.iter().filter(|member| set.is_some() && member.fault_set == set).count();
         members.iter().any(|member| host.is_some() && remote_host(&member.node.api_address) == host)
-            || (self.admits_spare() && beside < MAX_MDMS_PER_FAULT_SET)
+            || (self.mdm.members().admits_spare() && beside < MAX_MDMS_PER_FAULT_SET)
     }
 }
 

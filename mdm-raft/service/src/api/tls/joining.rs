@@ -1,7 +1,10 @@
 //! The `Joining` service (`proto/pflex/joining.proto`): processes join the cluster and obtain and renew their
 //! certificates.
 
-use std::net::IpAddr;
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+};
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole, fingerprint},
@@ -21,34 +24,39 @@ use pflex_proto::{
         join_token::JoinToken,
     },
     grpc_error_status::{self, Reason},
-    ids::MdmId,
     pb::{self, ComponentKind, joining_server::Joining},
     rpc::Reply,
 };
 use time::OffsetDateTime;
 use tonic::{Request, Response, Status};
 
+use super::migration_state::TlsMigration;
 use crate::{
     api::{
-        Api,
-        auth::{
-            access_control::{Caller, CallerIdentity},
-            users::{created_id, remaining_ms_by_both_clocks},
-        },
+        Call, Mdm, View,
+        auth::users::{created_id, remaining_ms_by_both_clocks},
         convert, error,
     },
     certificate_authority::{CERTIFICATE_VALIDITY, PublicKey, Signer, verify_ignoring_time},
 };
 
+/// Serves `Joining`.
+#[derive(Clone)]
+pub(crate) struct JoiningService {
+    pub(super) mdm: Mdm,
+    pub(super) migration: Arc<Mutex<TlsMigration>>,
+}
+
 #[tonic::async_trait]
-impl Joining for Api {
+impl Joining for JoiningService {
     async fn create_token(&self, request: Request<pb::CreateJoinTokenRequest>) -> Reply<pb::CreateJoinTokenReply> {
+        let call = &Call::of(&request)?;
         let request = request.into_inner();
         if request.kind() == ComponentKind::Mgmt {
-            self.read(false, check_console_support).await?.1?;
+            call.inspect(false, check_console_support).await?.1?;
         }
-        let project = self.read(false, |state| project_of_token(state, &request)).await?.1?;
-        let secret = bearer::with_lifetime(self.derive_secret(request.request, "join token")?, request.valid_ms);
+        let project = call.inspect(false, |state| project_of_token(state, call.project(), &request)).await?.1?;
+        let secret = bearer::with_lifetime(self.mdm.derive_secret(request.request, "join token")?, request.valid_ms);
         // The API's and the Raft command's component kinds use the same numbers; the state machine rejects a kind that
         // cannot join.
         let body = Body::CreateJoinToken(proto::CreateJoinToken {
@@ -60,79 +68,82 @@ impl Joining for Api {
             valid_ms: request.valid_ms,
             project,
         });
-        let id = created_id(self.propose_once(request.request, body).await?)?;
+        let id = created_id(call.propose_once(request.request, body).await?)?;
         self.token_reply(Bearer::new(id, secret)).map(Response::new)
     }
 
     async fn invite(&self, request: Request<pb::InviteRequest>) -> Reply<pb::CreateJoinTokenReply> {
-        self.create_invitation(request.into_inner()).await.map(Response::new)
+        let call = &Call::of(&request)?;
+        self.create_invitation(call, request.into_inner()).await.map(Response::new)
     }
 
     async fn check_join(&self, request: Request<pb::CheckJoinRequest>) -> Reply<pb::CheckJoinReply> {
-        self.check_applicant(request.into_inner()).await.map(Response::new)
+        let call = &Call::of(&request)?;
+        self.check_applicant(call, request.into_inner()).await.map(Response::new)
     }
 
     async fn list_tokens(&self, request: Request<pb::ListJoinTokensRequest>) -> Reply<pb::ListJoinTokensReply> {
-        let now = self.log_time();
-        let list = |state: &State| {
-            let scope = Caller::sight();
-            let rows = state.auth().all_join_tokens().filter(|token| scope.sees(&token.project)).map(|token| {
-                pb::JoinTokenRow {
-                    project: token.project.clone(),
-                    id: token.id.0,
-                    kind: convert::kind(token.part).into(),
-                    name: token.name.clone(),
-                    domain: token.domain.clone(),
-                    fault_set: token.fault_set.clone(),
-                    valid_ms: remaining_ms_by_both_clocks(
-                        token.until,
-                        now,
-                        state.auth().join_token_wall_expiry(token, None),
-                    ),
-                    created_at_ms: token.created_at_ms,
-                    used_by: token
-                        .used
-                        .as_ref()
-                        .map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
-                }
+        let call = &Call::of(&request)?;
+        let now = self.mdm.log_time();
+        let list = |view: View<'_>| {
+            let state = view.state();
+            let rows = view.join_tokens().map(|token| pb::JoinTokenRow {
+                project: token.project.clone(),
+                id: token.id.0,
+                kind: convert::kind(token.part).into(),
+                name: token.name.clone(),
+                domain: token.domain.clone(),
+                fault_set: token.fault_set.clone(),
+                valid_ms: remaining_ms_by_both_clocks(
+                    token.until,
+                    now,
+                    state.auth().join_token_wall_expiry(token, None),
+                ),
+                created_at_ms: token.created_at_ms,
+                used_by: token
+                    .used
+                    .as_ref()
+                    .map_or_else(String::new, |used| state.auth().process_label(token.part, used.id)),
             });
             rows.collect()
         };
-        let (_, tokens) = self.read(request.into_inner().stale, list).await?;
+        let (_, tokens) = call.view(request.into_inner().stale, list).await?;
         Ok(Response::new(pb::ListJoinTokensReply { tokens }))
     }
 
     async fn delete_token(&self, request: Request<pb::DeleteJoinTokenRequest>) -> Reply<pb::DeleteJoinTokenReply> {
+        let call = &Call::of(&request)?;
         let pb::DeleteJoinTokenRequest { request, id } = request.into_inner();
-        if Caller::project().is_empty() {
-            self.revoke_invitation(JoinTokenId(id)).await?;
+        if call.project().is_empty() {
+            self.revoke_invitation(call, JoinTokenId(id)).await?;
         }
-        self.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
+        call.propose_once(request, Body::DeleteJoinToken(proto::DeleteJoinToken { id })).await?;
         Ok(Response::new(pb::DeleteJoinTokenReply {}))
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Reply<pb::JoinReply> {
+        let call = &Call::of(&request)?;
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
         // Only a caught-up leader is sure to know every join token.
-        self.require_caught_up_leader()?;
-        let from = Caller::current().address;
+        self.mdm.require_caught_up_leader()?;
+        let from = call.caller().address.clone();
         let invalid = |what: &str| grpc_error_status::status(Reason::Invalid, what);
         let role = process_role(request.kind())
             .ok_or_else(|| invalid("the role of a joining process must be mdm, sds, sdc or mgmt"))?;
         let key = PublicKey::from_bytes(&request.public_key)
             .ok_or_else(|| invalid("cannot join the cluster: the public key is not a valid P-256 key"))?;
-        let secret = self.parse_join_secret(&request.token)?;
-        let token = self.admitting_token(&secret, role, &request.public_key)?;
+        let secret = self.parse_join_secret(call, &request.token)?;
+        let token = self.admitting_token(call, &secret, role, &request.public_key)?;
         // A token for a client that was active already was made with `replace`.
-        let since = self.read_local(|state| state.hosts().active_client_since(&token.name));
+        let since = self.mdm.read_local(|state| state.hosts().active_client_since(&token.name));
         if role == ProcessRole::Sdc && token.used.is_none() && since.is_some_and(|since| since.get() > token.id.0) {
             return Err(name_is_held(&token.name));
         }
         let hosts: Vec<_> = request.hosts.iter().map(String::as_str).collect();
-        let takes_over = self.members().takes_over(&token, &request.name, &hosts).await?;
+        let takes_over = self.takes_over(&token, &request.name, &hosts).await?;
         // Load the CA first: nothing may fail once the join token is consumed.
-        let signer = self.signer()?;
+        let signer = self.mdm.signer()?;
         let mut join = proto::Join {
             token: token.id.0,
             hash: secret.hash().to_vec(),
@@ -144,7 +155,7 @@ impl Joining for Api {
             takes_over,
         };
         let answer = loop {
-            match self.propose(None, Body::Join(join.clone())).await {
+            match call.propose(None, Body::Join(join.clone())).await {
                 Ok((_, answer)) => break answer,
                 Err(refusal) => match &mut join.mdm {
                     // A concurrently joining MDM took this id. Each round admits one MDM, so the loop terminates.
@@ -156,7 +167,7 @@ impl Joining for Api {
                     }
                     // Likewise if another host took this token of an invitation.
                     _ if grpc_error_status::reason(&refusal) == Some(Reason::Precondition) => {
-                        let next = self.admitting_token(&secret, role, &join.public_key)?.id.0;
+                        let next = self.admitting_token(call, &secret, role, &join.public_key)?.id.0;
                         if std::mem::replace(&mut join.token, next) == next {
                             return Err(refusal);
                         }
@@ -166,8 +177,9 @@ impl Joining for Api {
             }
         };
         let Answer::Created(joined) = answer else { return Err(error::unexpected_result()) };
-        let member = ProcessIdentity { cluster: self.cluster(), role, id: joined.id };
+        let member = ProcessIdentity { cluster: self.mdm.cluster(), role, id: joined.id };
         let (name, waits_for_approval) = self
+            .mdm
             .read_local(|state| (state.auth().process_name(role, joined.id), state.auth().awaits_approval(&member)));
         let removed = || {
             grpc_error_status::status(
@@ -177,7 +189,7 @@ impl Joining for Api {
         };
         Ok(Response::new(pb::JoinReply {
             certificates: Some(self.issue_certificates(&signer, &key, member, request.hosts, address)?),
-            cluster_id: self.cluster().as_bytes().to_vec(),
+            cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             id: joined.id,
             name: name.ok_or_else(removed)?,
             mdm: self.member_addresses(),
@@ -186,24 +198,25 @@ impl Joining for Api {
     }
 
     async fn renew(&self, request: Request<pb::RenewRequest>) -> Reply<pb::Certificates> {
+        let call = &Call::of(&request)?;
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let member = request.extensions().get::<Peer>().and_then(Peer::identity).copied();
         let unnamed = || {
             let what = "certificate renewal requires a certificate issued by the cluster CA";
-            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+            self.mdm.audit_denial(&call.caller().address, grpc_error_status::status(Reason::NotAllowed, what))
         };
         let member = member.ok_or_else(unnamed)?;
         // Linearizable, so that a deposed leader signs nothing for a process that its successor has removed (safety
         // rule S27).
-        self.read(false, |_| ()).await?;
-        if self.read_local(|state| state.auth().process_name(member.role, member.id)).is_none() {
+        call.inspect(false, |_| ()).await?;
+        if self.mdm.read_local(|state| state.auth().process_name(member.role, member.id)).is_none() {
             let what = format!(
                 "cannot renew the certificate of {} #{}: it was removed from the cluster",
                 member.role, member.id
             );
-            return Err(
-                self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
-            );
+            return Err(self
+                .mdm
+                .audit_denial(&call.caller().address, grpc_error_status::status(Reason::NotAllowed, what)));
         }
         let invalid = || {
             grpc_error_status::status(
@@ -213,22 +226,23 @@ impl Joining for Api {
         };
         let request = request.into_inner();
         let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
-        self.issue_certificates(&self.signer()?, &key, member, request.hosts, address).map(Response::new)
+        self.issue_certificates(&self.mdm.signer()?, &key, member, request.hosts, address).map(Response::new)
     }
 
     async fn reissue(&self, request: Request<pb::ReissueRequest>) -> Reply<pb::Certificates> {
+        let call = &Call::of(&request)?;
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let pb::ReissueRequest { certificate, hosts } = request.into_inner();
         // Linearizable, so that the removal of a process or of a CA takes effect from the moment that it was
         // acknowledged.
-        self.read(false, |_| ()).await?;
+        call.inspect(false, |_| ()).await?;
         let refused = |why: String| {
             let what = format!("the certificate cannot be reissued: {why}");
-            self.audit_denial(&Caller::current().address, grpc_error_status::status(Reason::NotAllowed, what))
+            self.mdm.audit_denial(&call.caller().address, grpc_error_status::status(Reason::NotAllowed, what))
         };
         let certify = "get a new one with `pflex cluster certify`";
-        let verified = verify_ignoring_time(&certificate, &self.trusted_cas()).and_then(|leaf| {
-            let member = leaf.identity.filter(|member| member.cluster == self.cluster())?;
+        let verified = verify_ignoring_time(&certificate, &self.mdm.trusted_cas()).and_then(|leaf| {
+            let member = leaf.identity.filter(|member| member.cluster == self.mdm.cluster())?;
             Some((member, PublicKey::from_bytes(&leaf.public_key)?, leaf.public_key))
         });
         let untrusted = || refused(format!("it is not from a CA that the cluster trusts; {certify}"));
@@ -238,19 +252,21 @@ impl Joining for Api {
         let name = |state: &State| {
             state.auth().process_name(member.role, member.id).or_else(|| state.recovery().name_of_newer_server(&member))
         };
-        let Some(name) = self.read_local(name) else {
+        let Some(name) = self.mdm.read_local(name) else {
             return Err(refused(removed_message(&member)));
         };
-        if self.read_local(|state| state.auth().is_replaced_key(member, &raw_key)) {
+        if self.mdm.read_local(|state| state.auth().is_replaced_key(member, &raw_key)) {
             return Err(refused(format!("{name} has joined with another key since; if this is {name}, {certify}")));
         }
-        let certificates = self.issue_certificates(&self.signer()?, &key, member, hosts, address)?;
-        tracing::info!(from = Caller::current().address, "reissued the certificate of {} {name}", member.role);
+        let certificates = self.issue_certificates(&self.mdm.signer()?, &key, member, hosts, address)?;
+        tracing::info!(from = %call.caller().address, "reissued the certificate of {} {name}", member.role);
         Ok(Response::new(certificates))
     }
 
     async fn authorities(&self, request: Request<pb::AuthoritiesRequest>) -> Reply<pb::AuthoritiesReply> {
-        let list = |state: &State| {
+        let call = &Call::of(&request)?;
+        let list = |view: View<'_>| {
+            let state = view.state();
             let signs = state.auth().signing_ca().map(|(newest, _)| newest.generation);
             let rows = state.auth().trusted_cas().map(|ca| pb::AuthorityRow {
                 generation: ca.generation.0,
@@ -260,48 +276,56 @@ impl Joining for Api {
             });
             rows.collect()
         };
-        let (_, authorities) = self.read(request.into_inner().stale, list).await?;
+        let (_, authorities) = call.view(request.into_inner().stale, list).await?;
         Ok(Response::new(pb::AuthoritiesReply { authorities }))
     }
 
     async fn drop_authority(&self, request: Request<pb::DropAuthorityRequest>) -> Reply<pb::DropAuthorityReply> {
+        let call = &Call::of(&request)?;
         let pb::DropAuthorityRequest { request, generation, force } = request.into_inner();
-        self.propose_once(request, Body::DropAuthority(proto::DropAuthority { generation, force })).await?;
+        call.propose_once(request, Body::DropAuthority(proto::DropAuthority { generation, force })).await?;
         Ok(Response::new(pb::DropAuthorityReply {}))
     }
 
     async fn rotate_authority(&self, request: Request<pb::RotateAuthorityRequest>) -> Reply<pb::RotateAuthorityReply> {
+        let call = &Call::of(&request)?;
         let newest =
-            self.read_local(|state| state.auth().trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
+            self.mdm.read_local(|state| state.auth().trusted_cas().next_back().map_or(0, |newest| newest.generation.0));
         let generation = newest.saturating_add(1);
         // After a restore from a metadata backup there is no old CA key that could cross-sign the new CA.
-        let signer = match self.signer() {
-            Ok(signer) => signer.successor(self.cluster(), generation),
-            Err(_) => Signer::self_signed(self.cluster(), generation),
+        let signer = match self.mdm.signer() {
+            Ok(signer) => signer.successor(self.mdm.cluster(), generation),
+            Err(_) => Signer::self_signed(self.mdm.cluster(), generation),
         };
         let signer = signer.map_err(|error| signing_error(&error))?;
         let certificate = signer.certificate().to_owned();
         let between = signer.cross_certificate().to_owned();
         let body = Body::MakeAuthority(proto::MakeAuthority { certificate, key: signer.key(), generation, between });
-        self.propose_once(request.into_inner().request, body).await?;
+        call.propose_once(request.into_inner().request, body).await?;
         Ok(Response::new(pb::RotateAuthorityReply { generation }))
     }
 
     async fn encrypt(&self, request: Request<pb::EncryptRequest>) -> Reply<pb::EncryptReply> {
-        self.request_migration(request).await.map(Response::new)
+        let call = &Call::of(&request)?;
+        self.request_migration(call, request).await.map(Response::new)
     }
 
     async fn follow(&self, request: Request<pb::FollowRequest>) -> Reply<pb::FollowReply> {
-        self.poll_migration(request).map(Response::new)
+        let call = &Call::of(&request)?;
+        self.poll_migration(call, request).map(Response::new)
     }
 }
 
-impl Api {
+impl JoiningService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), migration: Arc::default() }
+    }
+
     pub(super) fn token_reply(&self, secret: Bearer) -> Result<pb::CreateJoinTokenReply, Status> {
         // The join token must carry the fingerprint of a CA in the chain that the MDMs present, which may be older than
         // the signing CA.
-        let presented = self.group().tls().issuer_fingerprints();
-        let ca_fingerprint = self.read_local(|state| {
+        let presented = self.mdm.group().tls().issuer_fingerprints();
+        let ca_fingerprint = self.mdm.read_local(|state| {
             let mut candidate = state.auth().trusted_cas().filter_map(|ca| fingerprint(&ca.certificate));
             candidate
                 .find(|candidate| presented.contains(candidate))
@@ -313,59 +337,44 @@ impl Api {
         Ok(pb::CreateJoinTokenReply { token, id, mdm: self.member_addresses() })
     }
 
-    /// Refuses a process that registers under a different identity than the one in its certificate.
-    pub(in crate::api) fn check_registration_identity(&self, kind: ComponentKind, name: &str) -> Result<(), Status> {
-        let caller = Caller::current();
-        let CallerIdentity::Process { member, name: own, .. } = &caller.identity else { return Ok(()) };
-        let is_itself = self.read_local(|state| match (process_role(kind), kind) {
-            (Some(ProcessRole::Mdm), _) => member.role == ProcessRole::Mdm && name == format!("mdm{}", member.id),
-            (Some(ProcessRole::Sds), _) => {
-                let id = state.sds_registering_as(name).map(|sds| u64::from(sds.id.get()));
-                member.role == ProcessRole::Sds && id.is_none_or(|id| id == member.id)
-            }
-            (Some(ProcessRole::Sdc), _) => {
-                let id = state.sdc_registering_as(name).map(|sdc| u64::from(sdc.id.get()));
-                member.role == ProcessRole::Sdc && id.is_none_or(|id| id == member.id)
-            }
-            (Some(ProcessRole::Mgmt), _) if member.role == ProcessRole::Mgmt => {
-                state.auth().process_name(ProcessRole::Mgmt, member.id).as_deref() == Some(name)
-            }
-            // The web console may use the TLS certificate of the MDM on its host.
-            (Some(ProcessRole::Mgmt) | None, _) => member.role == ProcessRole::Mdm,
-        });
-        if is_itself {
-            return Ok(());
+    /// Issues a certificate for the requested `hosts`, the process's registered hosts and the caller's `address`.
+    pub(in crate::api) fn issue_certificates(
+        &self,
+        signer: &Signer,
+        key: &PublicKey,
+        member: ProcessIdentity,
+        mut hosts: Vec<String>,
+        address: Option<IpAddr>,
+    ) -> Result<pb::Certificates, Status> {
+        hosts.extend(self.mdm.read_local(|state| state.auth().registered_hosts(member)));
+        if member.role == ProcessRole::Mgmt {
+            // Add the loopback names to a web console's certificate: it listens there by default, and a reverse proxy
+            // reaches it there.
+            hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
         }
-        let what = format!("{own} cannot register as {name}: its certificate does not allow that");
-        Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
+        hosts.extend(address.map(|address| address.to_string()));
+        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| signing_error(&error))?;
+        let valid_ms = u64::try_from(CERTIFICATE_VALIDITY.whole_milliseconds()).unwrap_or_default();
+        Ok(pb::Certificates { chain, authorities: self.mdm.trusted_cas(), valid_ms })
     }
 
-    /// Refuses a process that acts for a different component than the one in its certificate.
-    pub(in crate::api) fn check_caller_identity(&self, part: ProcessRole, id: u32) -> Result<(), Status> {
-        let caller = Caller::current();
-        match &caller.identity {
-            CallerIdentity::Process { member, name, .. } if (member.role, member.id) != (part, u64::from(id)) => {
-                let what = format!("{name} cannot act for {part} #{id}: its certificate does not allow that");
-                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
-            }
-            _ => Ok(()),
-        }
+    /// Returns an id for a joining MDM that no current or removed MDM has had.
+    fn unused_mdm_id(&self) -> u64 {
+        let recorded = self.mdm.read_local(|state| state.mdm_stores().keys().next_back().copied());
+        let member = self.mdm.group().status().members.keys().next_back().copied();
+        recorded.max(member).map_or(0, |id| id.get()) + 1
     }
 
-    /// Refuses an MDM that is not a Raft member, such as a removed one, if it tries to add any MDM but itself.
-    pub(in crate::api) fn check_may_add_member(&self, id: u64) -> Result<(), Status> {
-        let caller = Caller::current();
-        match &caller.identity {
-            CallerIdentity::Process { member, name, .. }
-                if member.id != id && !self.group().status().members.contains_key(&MdmId(member.id)) =>
-            {
-                let what = format!("{name} is not a member of the cluster and may add only itself, not other MDMs");
-                Err(self.audit_denial(&caller.name(String::new()), grpc_error_status::status(Reason::NotAllowed, what)))
-            }
-            _ => Ok(()),
-        }
+    /// Returns the API addresses of all MDMs, this one first.
+    fn member_addresses(&self) -> Vec<String> {
+        let group = self.mdm.group().status();
+        let mut members: Vec<_> = group.members.iter().collect();
+        members.sort_by_key(|(id, _)| (**id != group.id, **id));
+        members.into_iter().map(|(_, node)| node.api_address.clone()).collect()
     }
+}
 
+impl Mdm {
     pub(crate) fn signer(&self) -> Result<Signer, Status> {
         let signs = |state: &State| {
             let (newest, key) = state.auth().signing_ca()?;
@@ -386,54 +395,18 @@ impl Api {
         Signer::load(self.cluster(), newest.generation.0, certificates, &key).map_err(|error| signing_error(&error))
     }
 
-    /// Issues a certificate for the requested `hosts`, the process's registered hosts and the caller's `address`.
-    pub(in crate::api) fn issue_certificates(
-        &self,
-        signer: &Signer,
-        key: &PublicKey,
-        member: ProcessIdentity,
-        mut hosts: Vec<String>,
-        address: Option<IpAddr>,
-    ) -> Result<pb::Certificates, Status> {
-        hosts.extend(self.read_local(|state| state.auth().registered_hosts(member)));
-        if member.role == ProcessRole::Mgmt {
-            // Add the loopback names to a web console's certificate: it listens there by default, and a reverse proxy
-            // reaches it there.
-            hosts.extend(["localhost", "127.0.0.1"].map(str::to_owned));
-        }
-        hosts.extend(address.map(|address| address.to_string()));
-        let chain = signer.sign(key, member, &hosts, now()).map_err(|error| signing_error(&error))?;
-        let valid_ms = u64::try_from(CERTIFICATE_VALIDITY.whole_milliseconds()).unwrap_or_default();
-        Ok(pb::Certificates { chain, authorities: self.trusted_cas(), valid_ms })
-    }
-
     /// Returns the concatenated certificates of all trusted CAs.
     pub(crate) fn trusted_cas(&self) -> String {
         self.read_local(|state| state.auth().trusted_cas().map(|ca| ca.certificate.as_str()).collect())
-    }
-
-    /// Returns an id for a joining MDM that no current or removed MDM has had.
-    fn unused_mdm_id(&self) -> u64 {
-        let recorded = self.read_local(|state| state.mdm_stores().keys().next_back().copied());
-        let member = self.group().status().members.keys().next_back().copied();
-        recorded.max(member).map_or(0, |id| id.get()) + 1
-    }
-
-    /// Returns the API addresses of all MDMs, this one first.
-    fn member_addresses(&self) -> Vec<String> {
-        let group = self.group().status();
-        let mut members: Vec<_> = group.members.iter().collect();
-        members.sort_by_key(|(id, _)| (**id != group.id, **id));
-        members.into_iter().map(|(_, node)| node.api_address.clone()).collect()
     }
 }
 
 /// Returns the project that a new join token is for. Refuses the name of an active client, unless that is to be
 /// replaced.
-fn project_of_token(state: &State, request: &pb::CreateJoinTokenRequest) -> Result<String, Status> {
+fn project_of_token(state: &State, own: &str, request: &pb::CreateJoinTokenRequest) -> Result<String, Status> {
     let holder = state.sdc_by_name(&request.name).filter(|_| request.kind() == ComponentKind::Sdc);
     let replaced = holder.filter(|_| request.replace).map(|holder| holder.project.clone());
-    let candidates = [request.project.clone(), Caller::project(), replaced.unwrap_or_default()];
+    let candidates = [request.project.clone(), own.to_owned(), replaced.unwrap_or_default()];
     let project = candidates.into_iter().find(|project| !project.is_empty()).unwrap_or_default();
     // The state machine refuses a client of another project in any case.
     let is_held = |holder: &Sdc| holder.project == project && state.hosts().active_client_since(&holder.name).is_some();

@@ -3,7 +3,7 @@
 //! Certificates are issued here without a join token. That is safe because it happens only in an open cluster, where
 //! every caller is an administrator and could create a token.
 
-use std::time::Instant;
+use std::{sync::MutexGuard, time::Instant};
 
 use pflex_common::{
     certificate::{ProcessIdentity, ProcessRole},
@@ -18,15 +18,11 @@ use pflex_proto::{
 use tonic::{Request, Status};
 
 use super::{
-    joining::process_role,
-    migration_state::{Direction, Process},
+    joining::{JoiningService, process_role},
+    migration_state::{Direction, Process, TlsMigration},
 };
 use crate::{
-    api::{
-        Api,
-        auth::access_control::{Caller, CallerIdentity},
-        error,
-    },
+    api::{Call, auth::caller::CallerIdentity, error},
     certificate_authority::PublicKey,
 };
 
@@ -41,9 +37,14 @@ const IDLE_POLL_MS: u64 = 5_000;
 /// still migrate.
 const CLOSED_POLL_MS: u64 = 60_000;
 
-impl Api {
+impl JoiningService {
+    fn tls_migration(&self) -> MutexGuard<'_, TlsMigration> {
+        self.migration.lock().expect("no code panics while it holds this lock")
+    }
+
     pub(in crate::api) async fn request_migration(
         &self,
+        call: &Call,
         request: Request<pb::EncryptRequest>,
     ) -> Result<pb::EncryptReply, Status> {
         let own = request.extensions().get::<Peer>().is_some_and(Peer::is_cluster_process);
@@ -52,17 +53,17 @@ impl Api {
             EncryptionWish::On => Some(Direction::On),
             EncryptionWish::Off => Some(Direction::Off),
         };
-        let term = self.require_leader()?;
+        let term = self.mdm.require_leader()?;
         if direction == Some(Direction::On) {
             // Refuse the migration to TLS early if the cluster has no CA: every process will need a certificate.
-            self.signer()?;
+            self.mdm.signer()?;
         }
         // In a cluster that requires authentication, only processes that were offline can lag in the TLS migration, and
         // they catch up automatically.
         let has_remote_processes =
             |state: &State| !state.auth().requires_authentication() && !state.auth().remote_components().is_empty();
         let registered = |state: &State| (self.migration_participants(state), has_remote_processes(state));
-        let (_, (mut all, has_remote_processes)) = self.read(false, registered).await?;
+        let (_, (mut all, has_remote_processes)) = call.read(false, registered).await?;
         let now = Instant::now();
         let mut migration = self.tls_migration();
         let migration = migration.in_term(term);
@@ -81,7 +82,7 @@ impl Api {
         // This MDM requires TLS only once all others use it. From then on the migration no longer waits for processes
         // that do not poll.
         let needed = has_remote_processes
-            && (!self.group().tls().is_required()
+            && (!self.mdm.group().tls().is_required()
                 || reports.iter().filter_map(|(_, _, report)| *report).any(is_lagging));
         // A process may already have taken a TLS migration step that it was sent, so a rollback to plain text reports
         // the higher stage.
@@ -96,19 +97,20 @@ impl Api {
             configured: report.is_some_and(|report| report.is_pinned),
             said_ms: report.map_or(0, |report| u64::try_from(report.age(now).as_millis()).unwrap_or(u64::MAX)),
         });
-        let known = own || matches!(Caller::current().identity, CallerIdentity::Bearer(_));
+        let known = own || matches!(call.caller().identity, CallerIdentity::Bearer(_));
         Ok(pb::EncryptReply { processes: rows.collect(), needed, known })
     }
 
     pub(in crate::api) fn poll_migration(
         &self,
+        call: &Call,
         request: Request<pb::FollowRequest>,
     ) -> Result<pb::FollowReply, Status> {
         let address = request.extensions().get::<Peer>().and_then(Peer::address);
         let request = request.into_inner();
-        let term = self.require_leader()?;
-        self.check_registration_identity(request.kind(), &request.name)?;
-        let is_open = !self.read_local(|state| state.auth().requires_authentication());
+        let term = self.mdm.require_leader()?;
+        call.check_registration_identity(request.kind(), &request.name)?;
+        let is_open = !self.mdm.read_local(|state| state.auth().requires_authentication());
         let own = TlsMode::from_message(request.encryption());
         let keep_stage = |again_ms| pb::FollowReply { encryption: request.encryption, certificates: None, again_ms };
         if !is_open && own.is_none() {
@@ -116,7 +118,7 @@ impl Api {
         }
         let process = self.process_named(request.kind(), &request.name)?;
         let now = Instant::now();
-        let leader = Process::Member(ProcessRole::Mdm, self.group().identity().node.get());
+        let leader = Process::Member(ProcessRole::Mdm, self.mdm.group().identity().node.get());
         let (next_stage, is_running) = {
             let mut migration = self.tls_migration();
             let migration = migration.in_term(term);
@@ -135,18 +137,20 @@ impl Api {
                 let key = PublicKey::from_bytes(&request.public_key).ok_or_else(invalid)?;
                 Some(match process {
                     Process::Member(role, id) => {
-                        let member = ProcessIdentity { cluster: self.cluster(), role, id };
-                        self.issue_certificates(&self.signer()?, &key, member, Vec::new(), address)?
+                        let member = ProcessIdentity { cluster: self.mdm.cluster(), role, id };
+                        self.issue_certificates(&self.mdm.signer()?, &key, member, Vec::new(), address)?
                     }
                     // A web console serves only browsers and presents no certificate to the cluster.
-                    Process::Console(_) => pb::Certificates { authorities: self.trusted_cas(), ..Default::default() },
+                    Process::Console(_) => {
+                        pb::Certificates { authorities: self.mdm.trusted_cas(), ..Default::default() }
+                    }
                 })
             }
             Some(_) | None => None,
         };
         let again_ms = match (is_running, is_open) {
             (true, _) => {
-                let others = self.read_local(|state| state.all_sds().len() + state.all_sdcs().len());
+                let others = self.mdm.read_local(|state| state.all_sds().len() + state.all_sdcs().len());
                 MIGRATING_POLL_MS + MIGRATING_POLL_MS_PER_THOUSAND * u64::try_from(others / 1_000).unwrap_or_default()
             }
             (false, true) => IDLE_POLL_MS,
@@ -157,7 +161,7 @@ impl Api {
 
     /// Lists every MDM, SDS and SDC that takes part in the TLS migration, with its display name.
     fn migration_participants(&self, state: &State) -> Vec<(String, Process)> {
-        let members = self.group().status().members;
+        let members = self.mdm.group().status().members;
         let mdms = members.keys().map(|id| (format!("mdm{id}"), Process::Member(ProcessRole::Mdm, id.get())));
         // An SDS that never registered has no process that could take part in the TLS migration.
         let sds = state.all_sds().filter(|sds| sds.registration.is_some());
@@ -168,10 +172,10 @@ impl Api {
     }
 
     fn process_named(&self, kind: ComponentKind, name: &str) -> Result<Process, Status> {
-        let id = self.read_local(|state| match process_role(kind) {
+        let id = self.mdm.read_local(|state| match process_role(kind) {
             Some(ProcessRole::Mdm) => {
                 let id = name.strip_prefix("mdm")?.parse().ok()?;
-                self.group().status().members.contains_key(&MdmId(id)).then_some(id)
+                self.mdm.group().status().members.contains_key(&MdmId(id)).then_some(id)
             }
             Some(ProcessRole::Sds) => Some(state.sds_registering_as(name)?.id.get().into()),
             Some(ProcessRole::Sdc) => Some(state.sdc_registering_as(name)?.id.get().into()),

@@ -13,14 +13,14 @@ use tokio::{
 };
 use tonic::Status;
 
-use crate::api::Api;
+use crate::api::Mdm;
 
 /// How long one request waits for a barrier. Below the client's timeout per attempt; its retry waits again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const RECHECK: Duration = Duration::from_millis(5);
 const RETRY_MS: u64 = 50;
 
-impl Api {
+impl Mdm {
     /// Waits until no volume of a user's command has an internal barrier. None begins while the guard is held.
     pub(in crate::api) async fn user_turn(&self, body: &Body) -> Result<Option<RwLockReadGuard<'_, ()>>, Status> {
         if !matches!(

@@ -14,43 +14,55 @@ use pflex_proto::{
 };
 use tonic::{Request, Response};
 
-use crate::api::{Api, error, health::stalls::REPORT_VALID};
+use crate::api::{Call, Mdm, error, health::stalls::REPORT_VALID};
 
 /// The maximum number of ids kept from a client's report of encrypted volumes that it has no key for.
 const MAX_LOCKED: usize = 64;
 /// A client's explanation of missing volume keys is cut to this many characters; it may contain a path.
 const MAX_WHY_CHARS: usize = 512;
 
+/// Serves `VolumeKeys`.
+#[derive(Clone)]
+pub(crate) struct VolumeKeysService {
+    mdm: Mdm,
+}
+
 #[tonic::async_trait]
-impl VolumeKeys for Api {
+impl VolumeKeys for VolumeKeysService {
     async fn list_client_keys(&self, _request: Request<pb::ListClientKeysRequest>) -> Reply<pb::ListClientKeysReply> {
-        self.require_leader()?;
-        let clients = self.reports().progress_reports(REPORT_VALID).into_iter().filter_map(|(client, condition)| {
-            Some(pb::ClientKeys { sdc_id: client.id, fingerprints: condition.volume_keys?.fingerprints })
-        });
+        self.mdm.require_leader()?;
+        let clients =
+            self.mdm.reports().progress_reports(REPORT_VALID).into_iter().filter_map(|(client, condition)| {
+                Some(pb::ClientKeys { sdc_id: client.id, fingerprints: condition.volume_keys?.fingerprints })
+            });
         Ok(Response::new(pb::ListClientKeysReply { clients: clients.collect() }))
     }
 
     async fn rewrap(&self, request: Request<pb::RewrapKeysRequest>) -> Reply<pb::RewrapKeysReply> {
+        let call = &Call::of(&request)?;
         let pb::RewrapKeysRequest { request, keys } = request.into_inner();
         let keys = keys.into_iter().map(|pb::RewrappedKey { old, new }| proto::RewrappedKey { old, new }).collect();
-        match self.propose_once(request, Body::RewrapKeys(proto::RewrapKeys { keys })).await? {
+        match call.propose_once(request, Body::RewrapKeys(proto::RewrapKeys { keys })).await? {
             (_, Answer::Done(done)) => Ok(Response::new(pb::RewrapKeysReply { volumes: done.id })),
             _ => Err(error::unexpected_result()),
         }
     }
 }
 
-impl Api {
+impl VolumeKeysService {
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone() }
+    }
+
     /// Warnings about missing encryption keys, from the clients' latest health reports, so that `status` agrees with a
     /// `volume map --wait` that has just failed.
     pub(in crate::api) fn missing_keys(&self) -> Vec<Finding> {
-        if self.require_leader().is_err() {
+        if self.mdm.require_leader().is_err() {
             return Vec::new();
         }
-        let reports = self.reports().progress_reports(REPORT_VALID);
+        let reports = self.mdm.reports().progress_reports(REPORT_VALID);
         let keys = reports.iter().filter_map(|(client, report)| Some((*client, report.volume_keys.as_ref()?)));
-        self.read_local(|state| keys.filter_map(|(client, keys)| locked_volumes(state, client, keys)).collect())
+        self.mdm.read_local(|state| keys.filter_map(|(client, keys)| locked_volumes(state, client, keys)).collect())
     }
 }
 

@@ -1,8 +1,8 @@
 //! Decides whether a `map volume` command records the mapping's identity.
 //!
 //! Recording it needs command version 9, which older MDMs halt on and whose first use rules out a downgrade. So it is
-//! left out during a rolling upgrade, and before that first use also where no attached device can mistake the new access
-//! for an earlier one.
+//! left out during a rolling upgrade, and before that first use also where no attached device can mistake the new
+//! access for an earlier one.
 
 use std::time::Duration;
 
@@ -19,14 +19,15 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::Api;
+use super::mappings::Mappings;
+use crate::api::Call;
 
 /// An older health report may predate an attachment. Clients report every 10 s, and at once when they get their first.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(15);
 
-impl Api {
+impl Mappings {
     /// Sets `records_identity` in a command that maps a volume, if that is needed and all MDMs support it.
-    pub(super) async fn with_mapping_identity(&self, mut body: Body) -> Result<Body, Status> {
+    pub(super) async fn with_mapping_identity(&self, call: &Call, mut body: Body) -> Result<Body, Status> {
         if let Body::MapVolume(proto::MapVolume { volume, sdc, access, records_identity, .. })
         | Body::MapVolumeIf(proto::MapVolumeIf { volume, sdc, access, records_identity, .. }) = &mut body
         {
@@ -35,16 +36,16 @@ impl Api {
                 state.position().command_version_used >= MAPPING_IDENTITY_VERSION
                     || follows_revocation(state, volume, sdc, writes).is_some_and(|sdc| self.may_have_attachments(sdc))
             };
-            *records_identity = self.read(false, is_wanted).await?.1
-                && self.members().require_command_version(MAPPING_IDENTITY_VERSION).await.is_ok();
+            *records_identity = call.inspect(false, is_wanted).await?.1
+                && self.mdm.members().require_command_version(MAPPING_IDENTITY_VERSION).await.is_ok();
         }
         Ok(body)
     }
 
     fn may_have_attachments(&self, sdc: SdcId) -> bool {
         let client = Component { kind: Kind::Sdc, id: sdc.0 };
-        self.reports().silence(client).is_none_or(|silence| silence > MAX_REPORT_AGE)
-            || self.reports().metrics_of(client).get("pflex.sdc.attachments").is_some_and(|count| *count > 0.0)
+        self.mdm.reports().silence(client).is_none_or(|silence| silence > MAX_REPORT_AGE)
+            || self.mdm.reports().metrics_of(client).get("pflex.sdc.attachments").is_some_and(|count| *count > 0.0)
     }
 }
 

@@ -14,25 +14,34 @@ use pflex_proto::{
 use tonic::{Request, Response};
 
 use crate::api::{
-    Api, auth::access_control::Caller, cluster::content_checks, convert, dry_run, error, projects::sight,
+    Call, Mdm, View, cluster::content_checks::ContentChecks, convert, error, snapshot::barrier::Barriers,
 };
 
+/// Serves `Relocation`.
+#[derive(Clone)]
+pub(crate) struct RelocationService {
+    mdm: Mdm,
+    barriers: Barriers,
+    content_checks: ContentChecks,
+}
+
 #[tonic::async_trait]
-impl Relocation for Api {
+impl Relocation for RelocationService {
     async fn move_volume(&self, request: Request<pb::MoveVolumeRequest>) -> Reply<pb::MoveVolumeReply> {
+        let call = &Call::of(&request)?;
         let pb::MoveVolumeRequest { request, volume, pool } = request.into_inner();
-        sight::refuse_foreign(self, pb::EntityKind::Volume, &volume)?;
-        let copied = self.read_local(|state| {
+        call.refuse_foreign(pb::EntityKind::Volume, &volume)?;
+        let copied = self.mdm.read_local(|state| {
             let trees = state.volumes().all_moves().map(|(_, moving)| moving.to_tree);
-            trees.map(|tree| (tree, copied_bytes(&self.server_streams().move_progress(state, tree)))).collect()
+            trees.map(|tree| (tree, copied_bytes(&self.barriers.move_progress(state, tree)))).collect()
         });
         let operation = Operation::Move { volume: &volume, pool: &pool, copied: &copied };
-        self.check_fit(operation).await?;
-        content_checks::require(self, &format!("volume {volume}"))?;
-        if self.read_local(|state| !state.capacity().pools_affected(operation).is_empty()) {
-            self.cancel_background_flatten(&volume).await;
+        call.check_fit(operation).await?;
+        self.content_checks.require_enabled(&format!("volume {volume}"))?;
+        if self.mdm.read_local(|state| !state.capacity().pools_affected(operation).is_empty()) {
+            self.cancel_background_flatten(call, &volume).await;
         }
-        match self
+        match call
             .propose_once(request, Body::BeginMove(proto::BeginMove { volume, pool, ..Default::default() }))
             .await?
         {
@@ -42,54 +51,63 @@ impl Relocation for Api {
     }
 
     async fn cancel_move(&self, request: Request<pb::CancelMoveRequest>) -> Reply<pb::CancelMoveReply> {
+        let call = &Call::of(&request)?;
         let pb::CancelMoveRequest { request, volume } = request.into_inner();
         let abandon = proto::AbandonMove { volume, to_tree_id: 0, why: "the volume move was cancelled".to_owned() };
-        self.propose_once(request, Body::AbandonMove(abandon)).await?;
+        call.propose_once(request, Body::AbandonMove(abandon)).await?;
         Ok(Response::new(pb::CancelMoveReply {}))
     }
 
     async fn show_move(&self, request: Request<pb::ShowMoveRequest>) -> Reply<pb::ShowMoveReply> {
+        let call = &Call::of(&request)?;
         // Only the leader receives the servers' reports on the progress of volume moves.
-        self.require_leader()?;
+        self.mdm.require_leader()?;
         let name = request.into_inner().volume;
-        let show = |state: &State| {
+        let show = |view: View<'_>| {
+            let state = view.state();
             let volume = id_in_place_of_name::id_of(&name)
                 .map_or_else(|| state.volume_by_name(&name), |id| state.volume(VolumeId(id)))?;
-            Caller::sight().sees(&volume.project).then(|| self.move_reply(state, volume))
+            view.sees(&volume.project).then(|| self.move_reply(state, volume))
         };
-        let (_, shown) = self.read(false, show).await?;
+        let (_, shown) = call.view(false, show).await?;
         let missing =
             || grpc_error_status::status(Reason::NotFound, format!("volume {name}: there is no volume with this name"));
         shown.map(Response::new).ok_or_else(missing)
     }
 
-    async fn list_moves(&self, _: Request<pb::ListMovesRequest>) -> Reply<pb::ListMovesReply> {
-        self.require_leader()?;
-        let list = |state: &State| {
+    async fn list_moves(&self, request: Request<pb::ListMovesRequest>) -> Reply<pb::ListMovesReply> {
+        let call = &Call::of(&request)?;
+        self.mdm.require_leader()?;
+        let list = |view: View<'_>| {
+            let state = view.state();
             // A move takes a volume and its snapshots along, and is listed once, under the volume.
             let volumes = state.volumes().all_moves().filter_map(|(_, moving)| {
                 let mut members = moving.volumes.iter().filter_map(|id| state.volume(*id));
                 members.find(|volume| volume.snapshot_of.is_none_or(|origin| !moving.volumes.contains(&origin)))
             });
-            let scope = Caller::sight();
-            volumes.filter(|volume| scope.sees(&volume.project)).map(|volume| self.move_reply(state, volume)).collect()
+
+            volumes.filter(|volume| view.sees(&volume.project)).map(|volume| self.move_reply(state, volume)).collect()
         };
-        Ok(Response::new(pb::ListMovesReply { moves: self.read(false, list).await?.1 }))
+        Ok(Response::new(pb::ListMovesReply { moves: call.view(false, list).await?.1 }))
     }
 }
 
-impl Api {
+impl RelocationService {
+    pub(in crate::api) fn new(mdm: &Mdm, barriers: &Barriers, content_checks: &ContentChecks) -> Self {
+        Self { mdm: mdm.clone(), barriers: barriers.clone(), content_checks: content_checks.clone() }
+    }
+
     /// A tree has one move at a time, and an operator's comes first.
-    async fn cancel_background_flatten(&self, volume: &str) {
-        let running = self.read_local(|state| {
+    async fn cancel_background_flatten(&self, call: &Call, volume: &str) {
+        let running = self.mdm.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(pb::EntityKind::Volume, volume))?;
             Some(state.volumes().background_flatten_of(volume.vtree)?.to_tree.get())
         });
-        if let Some(to_tree_id) = running.filter(|_| !dry_run::is_active()) {
+        if let Some(to_tree_id) = running.filter(|_| !call.is_dry_run()) {
             let why = format!("volume {volume} is moved first");
             // If this fails, the flatten is over or the caller's own command fails too.
             drop(
-                self.propose(None, Body::AbandonMove(proto::AbandonMove { to_tree_id, why, ..Default::default() }))
+                call.propose(None, Body::AbandonMove(proto::AbandonMove { to_tree_id, why, ..Default::default() }))
                     .await,
             );
         }
@@ -98,7 +116,7 @@ impl Api {
     fn move_reply(&self, state: &State, volume: &Volume) -> pb::ShowMoveReply {
         let pool_name = |id: PoolId| state.pool(id).map(|pool| pool.name.clone()).unwrap_or_default();
         let moving = state.volumes().move_of(volume).map(|moving| {
-            let reports = self.server_streams().move_progress(state, moving.to_tree);
+            let reports = self.barriers.move_progress(state, moving.to_tree);
             let unserved = state.pgs_of(volume.pool).find(|pg| pg.config.primary.is_none());
             let unserved = unserved.map(|pg| format!("placement group {} is unavailable (no primary)", pg.id));
             pb::TreeMoveStatus {

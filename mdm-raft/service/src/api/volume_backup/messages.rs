@@ -12,12 +12,12 @@ use pflex_mdm_core::{
 };
 use pflex_proto::{ids::VolumeId, pb};
 
-use crate::api::Api;
+use super::BackupService;
 
 /// The volumes that a job names in the list of all jobs, which must stay below gRPC's 4 MiB limit.
 const MAX_LISTED_VOLUMES: usize = 32;
 
-impl Api {
+impl BackupService {
     pub(crate) fn backup_target_rows(&self, state: &State) -> Vec<pb::BackupTarget> {
         state.backups().all_backup_targets().map(|target| self.backup_target_row(state, target)).collect()
     }
@@ -39,7 +39,7 @@ impl Api {
         let now_ms = wall_ms();
         let mut rows = Vec::new();
         for target in state.backups().all_backup_targets() {
-            let inventory = self.backups().probes().inventory(target.id);
+            let inventory = self.leading.probes().inventory(target.id);
             for (id, (backup, taken_at_ms)) in held(state, target, inventory.as_deref(), only) {
                 let recorded = state.backups().backups_of_volume(id).find(|row| row.target == target.id);
                 rows.extend(state.volume(id).map(|volume| pb::NewestBackup {
@@ -94,7 +94,7 @@ impl Api {
 
     fn unfinished_job_row(&self, state: &State, job: &BackupJob) -> pb::BackupJob {
         let target = state.backups().backup_target(job.target);
-        let reported = job.worker.and_then(|sdc| self.workers().job_status(sdc, job.id.0)).unwrap_or_default();
+        let reported = job.worker.and_then(|sdc| self.workers.job_status(sdc, job.id.0)).unwrap_or_default();
         let problem = match job.worker.is_none().then(|| state.backups().backup_job_wait(job)) {
             None => reported.problem,
             Some(Some(JobWait::Snapshots)) => "waiting for its snapshots".to_owned(),

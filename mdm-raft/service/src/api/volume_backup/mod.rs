@@ -1,8 +1,8 @@
 //! Volume backups in the API: the services `Backups` and `BackupWorkers`, and the leader's task.
 //!
-//! `service` handles users' requests, `queries` relays those that need the target to a worker, `workers` is the workers'
-//! side, and `driver` proposes what `reconciler::volume_backup` decides. `probe` checks the targets. `messages` and
-//! `status` describe the state.
+//! `service` handles users' requests, `queries` relays those that need the target to a worker, `workers` is the
+//! workers' side, and `driver` proposes what `reconciler::volume_backup` decides. `probe` checks the targets.
+//! `messages` and `status` describe the state.
 
 mod driver;
 mod messages;
@@ -13,20 +13,20 @@ mod status;
 mod workers;
 
 use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use pflex_mdm_core::{health::Finding, state::State};
 use tokio::sync::Notify;
 
+use self::{probe::Probes, queries::Queries};
+use super::{Mdm, transfer_workers::Workers};
+
 pub(in crate::api) use self::{
-    driver::run,
     queries::MAX_QUERIES,
     status::{explain, limits},
 };
-
-use self::{probe::Probes, queries::Queries};
 
 /// Up to this many volumes with backups or backup schedules, a review of them all is cheap enough for every call.
 const FEW_VOLUMES: usize = 1_000;
@@ -34,9 +34,23 @@ const FEW_VOLUMES: usize = 1_000;
 /// 100,000 volumes are reviewed every 20 s.
 const PAUSE_PER_VOLUME: Duration = Duration::from_micros(200);
 
+/// Serves `Backups` and `BackupWorkers`, and drives the jobs.
+#[derive(Clone)]
+pub(crate) struct BackupService {
+    mdm: Mdm,
+    workers: Arc<Workers>,
+    leading: Arc<BackupState>,
+}
+
+impl BackupService {
+    pub(in crate::api) fn new(mdm: &Mdm, workers: &Arc<Workers>) -> Self {
+        Self { mdm: mdm.clone(), workers: Arc::clone(workers), leading: Arc::default() }
+    }
+}
+
 /// The soft state of volume backups. Lock order: the replicated state first.
 #[derive(Default)]
-pub(crate) struct BackupState {
+struct BackupState {
     queries: Mutex<Queries>,
     query_answered: Notify,
     probes: Mutex<Probes>,

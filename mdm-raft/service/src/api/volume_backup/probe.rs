@@ -1,5 +1,5 @@
-//! Has each worker check its targets regularly, so that an outage is reported before a backup needs the target, and jobs
-//! go to a worker that can use it. One worker of each target also takes its inventory.
+//! Has each worker check its targets regularly, so that an outage is reported before a backup needs the target, and
+//! jobs go to a worker that can use it. One worker of each target also takes its inventory.
 
 use std::{
     collections::BTreeMap,
@@ -19,8 +19,7 @@ use pflex_proto::{
     pb,
 };
 
-use super::{messages, queries::printable};
-use crate::api::Api;
+use super::{BackupService, messages, queries::printable};
 
 const INTERVAL: Duration = Duration::from_secs(20);
 const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(2);
@@ -118,8 +117,8 @@ impl Probes {
         None
     }
 
-    /// Passes over a worker whose job has failed for lack of access, if there is another. A probe only reads, so the next
-    /// one is put off until the other worker has tried.
+    /// Passes over a worker whose job has failed for lack of access, if there is another. A probe only reads, so the
+    /// next one is put off until the other worker has tried.
     pub(super) fn pass_over(&mut self, target: TargetId, sdc: SdcId, failure: &str, now: Instant) -> bool {
         let has_other = self.of(target).any(|(other, probe)| other != sdc && probe.failures == Some(0));
         if has_other {
@@ -212,12 +211,16 @@ impl Probe {
     }
 }
 
-pub(super) async fn run_as_leader(api: &Api) {
-    loop {
-        tokio::time::sleep(TICK).await;
-        if api.read_local(|state| api.backups().probes().tick(state, |sdc| api.workers().is_alive(sdc), Instant::now()))
-        {
-            api.workers().wake();
+impl BackupService {
+    pub(super) async fn probe_targets(&self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            if self
+                .mdm
+                .read_local(|state| self.leading.probes().tick(state, |sdc| self.workers.is_alive(sdc), Instant::now()))
+            {
+                self.workers.wake();
+            }
         }
     }
 }

@@ -17,7 +17,8 @@ use pflex_proto::{
 };
 use tonic::Status;
 
-use crate::api::{Api, auth::access_control::Caller, shares::Permit};
+use super::{BackupService, BackupState};
+use crate::api::{Call, shares::Permit};
 
 /// The maximum number of queries. Each holds an answer of up to 4 MiB.
 pub(in crate::api) const MAX_QUERIES: usize = 32;
@@ -190,26 +191,27 @@ impl Queries {
 
 /// A call that waits for a query. The call may be dropped at any time.
 struct Waiting<'a> {
-    api: &'a Api,
+    leading: &'a BackupState,
     id: u64,
     has_answer: bool,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.api.backups().queries().leave(self.id, self.has_answer);
+        self.leading.queries().leave(self.id, self.has_answer);
     }
 }
 
-impl Api {
+impl BackupService {
     /// Has a worker run a user's request.
     pub(super) async fn query_target(
         &self,
+        call: &Call,
         target: &BackupTarget,
         access: pb::TargetAccess,
         request: Request,
     ) -> Result<pb::ListBackupsReply, Status> {
-        self.ask_worker(target, access, request).await?.map_err(|failure| {
+        self.ask_worker(call, target, access, request).await?.map_err(|failure| {
             let (reason, why) = self.describe_failure(target, failure);
             grpc_error_status::status(reason, format!("{}: {why}", target.object()))
         })
@@ -218,11 +220,13 @@ impl Api {
     /// Fails with a retryable status while there is no answer.
     async fn ask_worker(
         &self,
+        call: &Call,
         target: &BackupTarget,
         access: pb::TargetAccess,
         request: Request,
     ) -> Result<Answer, Status> {
-        let last_job = self.read_local(|state| state.backups().finished_backup_jobs().map(|job| job.revision).max());
+        let last_job =
+            self.mdm.read_local(|state| state.backups().finished_backup_jobs().map(|job| job.revision).max());
 
         let question = Question {
             target: access,
@@ -232,17 +236,17 @@ impl Api {
         };
         let retry =
             |what: &str| grpc_error_status::overloaded(format!("{}: {what}; try again", target.object()), RETRY_MS);
-        let share = || self.shares().backup_queries.try_take(Caller::current_holder().as_ref());
-        let id = self.backups().queries().join(question, Instant::now(), share);
+        let share = || self.mdm.shares().backup_queries.try_take(call.caller().holder().as_ref());
+        let id = self.leading.queries().join(question, Instant::now(), share);
         let id = id.ok_or_else(|| retry("too many requests are waiting for backup workers"))?;
-        let mut waiting = Waiting { api: self, id, has_answer: false };
+        let mut waiting = Waiting { leading: &self.leading, id, has_answer: false };
         let deadline = Instant::now() + CALL_WAIT;
         while Instant::now() < deadline {
-            let answered = self.backups().query_answered.notified();
-            self.require_leader()?;
-            let is_alive = |sdc| self.workers().is_alive(sdc);
-            let wake = || self.workers().wake();
-            let answer = self.backups().queries().poll(id, is_alive, Instant::now(), wake);
+            let answered = self.leading.query_answered.notified();
+            self.mdm.require_leader()?;
+            let is_alive = |sdc| self.workers.is_alive(sdc);
+            let wake = || self.workers.wake();
+            let answer = self.leading.queries().poll(id, is_alive, Instant::now(), wake);
             if let Some(answer) = answer {
                 waiting.has_answer = true;
                 return Ok(answer);
@@ -253,7 +257,7 @@ impl Api {
     }
 
     fn describe_failure(&self, target: &BackupTarget, failure: Failure) -> (Reason, String) {
-        self.read_local(|state| match failure {
+        self.mdm.read_local(|state| match failure {
             Failure::NoWorker => (Reason::Precondition, super::status::no_worker_running(state, target)),
             Failure::NotFound(why) => (Reason::NotFound, why),
             Failure::Worker(sdc, why) => {

@@ -13,20 +13,18 @@ use pflex_mdm_core::{
     },
 };
 
-use super::{messages::worker_names, review_pause};
-use crate::api::Api;
+use super::{BackupService, messages::worker_names, review_pause};
 
 /// How long a new leader waits for the workers before it reports them as not running.
 const WORKER_GRACE: Duration = Duration::from_secs(10);
 
-impl Api {
+impl BackupService {
     /// Returns the warnings about backups, for `pflex status` and `pflex why`. With many volumes they may be as old as
     /// [`review_pause`].
     pub(in crate::api) fn backup_findings(&self) -> Vec<Finding> {
         let now_ms = wall_ms();
-        let state = &self.read_local(State::clone);
-        if let Some((_, findings)) =
-            self.backups().reviewed().as_ref().filter(|it| it.0.elapsed() < review_pause(state))
+        let state = &self.mdm.read_local(State::clone);
+        if let Some((_, findings)) = self.leading.reviewed().as_ref().filter(|it| it.0.elapsed() < review_pause(state))
         {
             return findings.clone();
         }
@@ -35,15 +33,15 @@ impl Api {
         let schedules =
             state.backups().all_backup_schedules().filter_map(|it| self.schedule_finding(state, it, now_ms));
         let findings: Vec<_> = targets.chain(schedules).collect();
-        *self.backups().reviewed() = (!review_pause(state).is_zero()).then(|| (Instant::now(), findings.clone()));
+        *self.leading.reviewed() = (!review_pause(state).is_zero()).then(|| (Instant::now(), findings.clone()));
         findings
     }
 
     /// Returns why a target cannot be used now. Only the leader knows whether its workers run.
     pub(super) fn why_unusable(&self, state: &State, target: &BackupTarget) -> Option<String> {
         state.backups().backup_target_problem(target).or_else(|| {
-            let has_waited = self.backups().leader_since().is_some_and(|since| since.elapsed() >= WORKER_GRACE);
-            let is_down = has_waited && !target.workers.iter().any(|sdc| self.workers().is_alive(*sdc));
+            let has_waited = self.leading.leader_since().is_some_and(|since| since.elapsed() >= WORKER_GRACE);
+            let is_down = has_waited && !target.workers.iter().any(|sdc| self.workers.is_alive(*sdc));
             is_down.then(|| no_worker_running(state, target))
         })
     }
@@ -51,7 +49,7 @@ impl Api {
     /// Like [`Self::why_unusable`], but includes an outage, during which jobs are still assigned and retried.
     pub(super) fn target_problem(&self, state: &State, target: &BackupTarget) -> Option<String> {
         let outage = || {
-            let probes = self.backups().probes();
+            let probes = self.leading.probes();
             let (sdc, why) = probes.failures(target.id).next().filter(|_| probes.first_working(target.id).is_none())?;
             Some(format!("it cannot be used: {why} (worker {})", state.sdc(sdc)?.name))
         };
@@ -83,7 +81,7 @@ impl Api {
     }
 
     fn observed_findings(&self, state: &State, target: &BackupTarget, now_ms: u64) -> Vec<Finding> {
-        let probes = self.backups().probes();
+        let probes = self.leading.probes();
         let workers = probes.failures(target.id).filter(|(sdc, _)| probes.is_passed_over(target.id, *sdc)).filter_map(
             |(sdc, why)| {
                 let cause = format!("worker {} cannot use it, and gets no jobs: {why}", state.sdc(sdc)?.name);

@@ -19,27 +19,29 @@ use pflex_proto::{
 use prost::Message as _;
 use tonic::{Request, Response, Status};
 
-use super::messages;
-use crate::api::{Api, recovery::metadata_backup::BackupParts};
+use super::{BackupService, messages};
+use crate::api::{Call, recovery::metadata_backup::BackupParts};
 
 /// The settings of further volumes are left out, because a backup's description must fit into one reply.
 const MAX_SETTINGS_BYTES: usize = 1 << 20;
 
 #[tonic::async_trait]
-impl BackupWorkers for Api {
+impl BackupWorkers for BackupService {
     async fn answer_query(&self, request: Request<pb::TargetAnswer>) -> Reply<pb::WorkerAck> {
+        let call = &Call::of(&request)?;
         let answer = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, answer.sdc_id)?;
-        self.require_leader()?;
-        let answer = self.backups().probes().answer(answer, Instant::now());
-        if answer.is_some_and(|answer| !self.backups().queries().answer(answer)) {
+        call.check_caller_identity(ProcessRole::Sdc, answer.sdc_id)?;
+        self.mdm.require_leader()?;
+        let answer = self.leading.probes().answer(answer, Instant::now());
+        if answer.is_some_and(|answer| !self.leading.queries().answer(answer)) {
             return Err(not_assigned("the query"));
         }
-        self.backups().query_answered.notify_waiters();
+        self.leading.query_answered.notify_waiters();
         Ok(Response::new(pb::WorkerAck {}))
     }
 
     async fn finish_job(&self, request: Request<pb::FinishBackupJobRequest>) -> Reply<pb::WorkerAck> {
+        let call = &Call::of(&request)?;
         let pb::FinishBackupJobRequest {
             sdc_id,
             job_id,
@@ -52,7 +54,7 @@ impl BackupWorkers for Api {
             target_unusable,
             lost,
         } = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        call.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let id = JobId(job_id);
         let sdc = SdcId(sdc_id);
         let is_repeated = |state: &State| {
@@ -60,13 +62,13 @@ impl BackupWorkers for Api {
                 state.backups().finished_backup_job(id).filter(|job| job.result != BackupJobResult::Cancelled);
             finished.zip(state.sdc(sdc)).is_some_and(|(job, sdc)| job.worker == sdc.name)
         };
-        match self
+        match call
             .read(false, |state| (assigned_job(state, id, sdc).map(|job| job.target), is_repeated(state)))
             .await?
             .1
         {
             (Some(target), _) => {
-                if target_unusable && self.backups().probes().pass_over(target, sdc, &failure, Instant::now()) {
+                if target_unusable && self.leading.probes().pass_over(target, sdc, &failure, Instant::now()) {
                     return Err(grpc_error_status::status(Reason::Precondition, "another worker will try the job"));
                 }
                 let finish = proto::FinishBackupJob {
@@ -80,7 +82,7 @@ impl BackupWorkers for Api {
                     damaged,
                     lost,
                 };
-                self.propose(None, Action::FinishJob(finish).into()).await?;
+                call.propose(None, Action::FinishJob(finish).into()).await?;
             }
             (None, true) => {}
             (None, false) => return Err(not_assigned(&format!("backup job {job_id}"))),
@@ -91,17 +93,18 @@ impl BackupWorkers for Api {
     type ReadMetadataStream = BackupParts;
 
     async fn read_metadata(&self, request: Request<pb::ReadMetadataRequest>) -> Reply<BackupParts> {
+        let call = &Call::of(&request)?;
         let pb::ReadMetadataRequest { sdc_id, job_id } = request.into_inner();
-        self.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
+        call.check_caller_identity(ProcessRole::Sdc, sdc_id)?;
         let kind = |state: &State| assigned_job(state, JobId(job_id), SdcId(sdc_id)).map(|job| job.kind);
-        if self.read(false, kind).await?.1 != Some(BackupJobKind::Metadata) {
+        if call.read(false, kind).await?.1 != Some(BackupJobKind::Metadata) {
             return Err(not_assigned(&format!("metadata backup job {job_id}")));
         }
-        self.back_up(false).await.map(Response::new)
+        self.mdm.back_up(false).await.map(Response::new)
     }
 }
 
-impl Api {
+impl BackupService {
     /// Returns the jobs that a worker must run, and the queries that it must answer.
     pub(in crate::api) fn backup_assignments(
         &self,
@@ -109,8 +112,8 @@ impl Api {
         sdc: SdcId,
     ) -> (Vec<pb::BackupAssignment>, Vec<pb::TargetQuery>) {
         let jobs = state.backups().all_backup_jobs().filter(|job| job.worker == Some(sdc));
-        let mut queries = self.backups().queries().assigned_to(sdc);
-        queries.extend(self.backups().probes().assigned_to(sdc));
+        let mut queries = self.leading.queries().assigned_to(sdc);
+        queries.extend(self.leading.probes().assigned_to(sdc));
         (jobs.filter_map(|job| assignment(state, job)).collect(), queries)
     }
 }

@@ -44,7 +44,7 @@ impl feature::Projects {
             return Ok(());
         }
         self.named_or_none(&command.project)?;
-        Access { state: self, scope: Scope(command.project.clone()) }.check(body)
+        Access { state: self, scope: Scope::Project(command.project.clone()) }.check(body)
     }
 }
 
@@ -72,7 +72,7 @@ impl Access<'_> {
                         .is_some_and(|policy| policy.secure),
                 )
             }
-            Body::CreateJoinToken(create) => self.unless(create.project != self.scope.0),
+            Body::CreateJoinToken(create) => self.unless(create.project != self.scope.project()),
 
             Body::Delete(_)
             | Body::Rename(_)
@@ -173,7 +173,7 @@ impl Access<'_> {
             command.action,
             Some(Backup::StartBackup(_) | Backup::StartRestore(_) | Backup::StartVerifyOrDelete(_))
         );
-        let own = self.state.backups().all_backup_jobs().filter(|job| job.project == self.scope.0);
+        let own = self.state.backups().all_backup_jobs().filter(|job| job.project == self.scope.project());
         if starts_job && own.count() >= MAX_PROJECT_BACKUP_JOBS && self.state.projects().has_boundary_rules() {
             return Err(validate::limit("backup", MAX_PROJECT_BACKUP_JOBS, "unfinished backup jobs of one project"));
         }
@@ -217,7 +217,7 @@ impl Access<'_> {
             return Ok(());
         }
         let what = "its credentials may not do this; ask an administrator";
-        Err(CommandRejection::new(ErrorCode::NotAllowed, format!("project {}", self.scope.0), what))
+        Err(CommandRejection::new(ErrorCode::NotAllowed, format!("project {}", self.scope.project()), what))
     }
 }
 

@@ -32,7 +32,7 @@ impl feature::Projects {
             let id = |name: &String| Ok(self.named_pool(&self.resolve(EntityKind::Pool, name))?.id.get());
             let ids: BTreeSet<u32> = pools.names.iter().map(id).collect::<Result<_, CommandRejection>>()?;
             let is_outside = |volume: &&Volume| !ids.is_empty() && !ids.contains(&volume.pool.get());
-            if let Some(volume) = Scope(set.name.clone()).volumes(self).into_iter().find(is_outside) {
+            if let Some(volume) = Scope::Project(set.name.clone()).volumes(self).into_iter().find(is_outside) {
                 return Err(in_use(
                     "project",
                     &set.name,

@@ -3,18 +3,25 @@
 //! The `driver` task acts on open barriers and moves; `reconciler::snapshot::barrier` makes the decisions. Usage counts
 //! go to `liveness`. All of this is soft state of one leader term: a server resends everything on a new stream.
 //!
-//! **Lock order:** the replicated state first, then the lock of [`ServerStreams`].
+//! **Lock order:** the replicated state first, then the lock of [`Barriers`].
 
 mod driver;
 mod flatten;
 mod shrink;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::{Mutex, MutexGuard, PoisonError},
+    collections::{BTreeSet, HashMap},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use pflex_common::certificate::ProcessRole;
+use pflex_mdm_core::{
+    planner::barrier::{AttemptId, AttemptInput, BarrierCoordinator, Order},
+    state::{
+        State,
+        model::{BarrierId, Component, Kind},
+    },
+};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{DeviceId, LayerId, Member, ProcessId, SdsId, VtreeId},
@@ -26,18 +33,9 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-pub(in crate::api) use self::driver::run;
-use pflex_mdm_core::{
-    command::{Body, proto},
-    planner::barrier::{AttemptId, AttemptInput, BarrierCoordinator, Order},
-    state::{
-        State,
-        model::{BarrierId, Component, Kind, Registration},
-    },
-};
-
 use self::shrink::{DataQueries, data_beyond_message};
-use crate::api::Api;
+use super::schedules::Schedules;
+use crate::api::{Call, Mdm};
 
 /// The maximum number of snapshot barrier orders queued for one server: enough for one per device in dozens of
 /// concurrent barriers.
@@ -45,12 +43,15 @@ const MAX_ORDERS: usize = 4096;
 
 type Orders = mpsc::Sender<Result<LayersOrder, Status>>;
 
-/// The servers' streams for snapshot barriers and volume moves, and their latest reports.
-#[derive(Debug, Default)]
-pub(crate) struct ServerStreams {
-    state: Mutex<StreamsState>,
+/// Serves `Cuts`, and drives snapshot barriers and volume moves.
+#[derive(Clone)]
+pub(crate) struct Barriers {
+    mdm: Mdm,
+    schedules: Schedules,
+    /// The servers' streams, and their latest reports.
+    state: Arc<Mutex<StreamsState>>,
     /// Wakes the task that drives snapshot barriers when a server's report arrives.
-    report_arrived: Notify,
+    report_arrived: Arc<Notify>,
 }
 
 #[derive(Debug, Default)]
@@ -63,16 +64,15 @@ struct StreamsState {
     /// The servers that get the revisions next.
     awaiting_revisions: BTreeSet<SdsId>,
     data_queries: DataQueries,
-    /// The processes known to support snapshot layers.
-    layer_capable: BTreeMap<Component, ProcessId>,
 }
 
 #[tonic::async_trait]
-impl CutsService for Api {
+impl CutsService for Barriers {
     type FollowStream = ReceiverStream<Result<LayersOrder, Status>>;
 
     async fn follow(&self, request: Request<Streaming<LayersReport>>) -> Result<Response<Self::FollowStream>, Status> {
-        let term = self.await_leader().await?;
+        let call = &Call::of(&request)?;
+        let term = self.mdm.await_leader().await?;
         let mut reports = request.into_inner();
         let Some(Report::Hello(hello)) = reports.message().await?.and_then(|first| first.report) else {
             return Err(grpc_error_status::status(
@@ -81,7 +81,7 @@ impl CutsService for Api {
                      begin with a hello message",
             ));
         };
-        self.check_caller_identity(ProcessRole::Sds, hello.sds_id)?;
+        call.check_caller_identity(ProcessRole::Sds, hello.sds_id)?;
         let sds = SdsId(hello.sds_id);
         let process = ProcessId::from_slice(&hello.process_id).map_err(|why| {
             grpc_error_status::status(Reason::Invalid, format!("server #{sds} sent an invalid process id: {why}"))
@@ -90,22 +90,27 @@ impl CutsService for Api {
         // A stream that the server has given up may be handled after its successor, and displace it. The table has the
         // only sender, so the displaced stream ends, and the server opens another.
         let own = orders.downgrade();
-        self.if_registered(sds, process, |state, streams| streams.connect(state, sds, process, orders))?;
-        let api = self.clone();
+        self.if_registered(sds, process, |state, streams| streams.connect(state, sds, orders))?;
+        self.mdm.record_layer_support(Component { kind: Kind::Sds, id: sds.get() }, process);
+        let service = self.clone();
         tokio::spawn(async move {
-            let end = api.serve_stream((sds, process), term, reports).await;
+            let end = service.serve_stream((sds, process), term, reports).await;
             let Some(orders) = own.upgrade() else { return };
             if let Err(why) = end {
                 // If the queue of snapshot barrier orders is full, the server sees its stream end without the error.
                 drop(orders.try_send(Err(why)));
             }
-            api.server_streams().lock_state().streams.retain(|_, stream| !stream.same_channel(&orders));
+            service.lock_state().streams.retain(|_, stream| !stream.same_channel(&orders));
         });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 }
 
-impl Api {
+impl Barriers {
+    pub(in crate::api) fn new(mdm: &Mdm, schedules: &Schedules) -> Self {
+        Self { mdm: mdm.clone(), schedules: schedules.clone(), state: Arc::default(), report_arrived: Arc::default() }
+    }
+
     /// Handles a server's reports until the stream ends, leadership is lost or this MDM shuts down.
     async fn serve_stream(
         &self,
@@ -113,21 +118,21 @@ impl Api {
         term: u64,
         mut reports: Streaming<LayersReport>,
     ) -> Result<(), Status> {
-        let mut leader = self.group().leader();
+        let mut leader = self.mdm.group().leader();
         loop {
             let report = tokio::select! {
-                () = self.shutdown().cancelled() => return Ok(()),
+                () = self.mdm.shutdown().cancelled() => return Ok(()),
                 _ = leader.wait_for(|view| !view.is_leader || view.term != term) => break,
                 report = reports.message() => report?,
             };
             let Some(LayersReport { report }) = report else { return Ok(()) };
             self.if_registered(sds, process, |state, streams| match report {
-                Some(Report::Census(count)) => self.liveness().record_usage(state, sds, count),
+                Some(Report::Census(count)) => self.mdm.liveness().record_usage(state, sds, count),
                 report => streams.handle_report(state, sds, report),
             })?;
-            self.server_streams().report_arrived.notify_one();
+            self.report_arrived.notify_one();
         }
-        Err(self.not_leader())
+        Err(self.mdm.not_leader())
     }
 
     /// Runs `handle` only if `process` is the server's most recently registered process.
@@ -137,53 +142,15 @@ impl Api {
         process: ProcessId,
         handle: impl FnOnce(&State, &mut StreamsState),
     ) -> Result<(), Status> {
-        self.read_local(|state| {
+        self.mdm.read_local(|state| {
             if !state.sds(sds).is_some_and(|row| row.runs(process)) {
                 let what =
                     format!("server #{sds}: this process is not the most recently registered one; register first");
                 return Err(grpc_error_status::status(Reason::StaleEpoch, what));
             }
-            handle(state, &mut self.server_streams().lock_state());
+            handle(state, &mut self.lock_state());
             Ok(())
         })
-    }
-
-    /// Returns the command, if any, that must precede `body` to record support for snapshot layers for processes whose
-    /// registrations lack it. It is logged only when needed, so that a cluster that never takes snapshots can be
-    /// downgraded to the previous release.
-    pub(in crate::api) fn unrecorded_layer_support(&self, body: &Body) -> Option<Body> {
-        if !matches!(
-            body,
-            Body::BeginCut(_)
-                | Body::BeginMove(_)
-                | Body::AdvanceMove(_)
-                | Body::RunTick(_)
-                | Body::Backup(_)
-                | Body::Replication(_)
-                | Body::CreatePool(proto::CreatePool { erasure: Some(_), .. })
-        ) {
-            return None;
-        }
-        let process_ids: Vec<Vec<u8>> = self.read_local(|state| {
-            let servers =
-                state.all_sds().map(|sds| (Component { kind: Kind::Sds, id: sds.id.get() }, &sds.registration));
-            let clients =
-                state.all_sdcs().map(|sdc| (Component { kind: Kind::Sdc, id: sdc.id.get() }, &sdc.registration));
-            let streams = self.server_streams().lock_state();
-            let unrecorded = |(component, registration): (Component, &Option<Registration>)| {
-                let process = registration.as_ref().filter(|it| it.lacks_layer_support())?.process;
-                (streams.layer_capable.get(&component) == Some(&process)).then(|| process.as_bytes().to_vec())
-            };
-            servers.chain(clients).filter_map(unrecorded).collect()
-        });
-        (!process_ids.is_empty()).then_some(Body::NoteLayerSupport(proto::NoteLayerSupport { process_ids }))
-    }
-}
-
-impl ServerStreams {
-    /// Records that a process declared support for snapshot layers in its health report.
-    pub(in crate::api) fn record_layer_support(&self, component: Component, process: ProcessId) {
-        self.lock_state().layer_capable.insert(component, process);
     }
 
     /// Returns the progress that live devices report for a volume move.
@@ -202,9 +169,8 @@ impl ServerStreams {
 }
 
 impl StreamsState {
-    fn connect(&mut self, state: &State, sds: SdsId, process: ProcessId, orders: Orders) {
+    fn connect(&mut self, state: &State, sds: SdsId, orders: Orders) {
         self.streams.insert(sds, orders);
-        self.layer_capable.insert(Component { kind: Kind::Sds, id: sds.get() }, process);
         self.awaiting_revisions.insert(sds);
         self.send(state, self.barriers.unanswered().into_iter().filter(|(_, order)| server_of(*order) == sds));
     }

@@ -14,7 +14,8 @@ use pflex_proto::{
 use tokio::{sync::oneshot, time::Instant};
 use tonic::Status;
 
-use crate::api::{Api, error};
+use super::Barriers;
+use crate::api::error;
 
 /// How long a dry run of a volume shrink waits for all servers to answer. Those of release 0.3.0 never do.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,16 +40,16 @@ impl DataQueries {
     }
 }
 
-impl Api {
+impl Barriers {
     /// Fails if shrinking the volume to `from_byte` would discard data. Returns UNIMPLEMENTED if a server does not
     /// answer.
     pub(in crate::api) async fn refuse_data_beyond(&self, name: &str, from_byte: u64) -> Result<(), Status> {
         let id = rand::random();
         let deadline = Instant::now() + TIMEOUT;
-        let sent = self.read_local(|state| {
+        let sent = self.mdm.read_local(|state| {
             let volume = state.volume_by_name(&state.resolve(EntityKind::Volume, name))?;
             let primaries: BTreeSet<_> = state.pgs_of(volume.pool).filter_map(|pg| pg.config.primary).collect();
-            let mut streams = self.server_streams().lock_state();
+            let mut streams = self.lock_state();
             streams.data_queries.0.retain(|_, sender| !sender.is_closed());
             let answers = primaries.into_iter().filter_map(|device| state.device(device)).map(|device| {
                 let query = DataQuery { id, device_id: device.id.get(), volume_id: volume.id.get(), from_byte };

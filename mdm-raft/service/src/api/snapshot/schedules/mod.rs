@@ -2,24 +2,16 @@
 //! `reconciler::snapshot::schedules` decides.
 //!
 //! **Invariant:** code that picks which snapshots a schedule deletes, or changes what that depends on (its retention,
-//! its run history, the name of a snapshot), holds [`Schedules::lock`] until the command is applied.
+//! its run history, the name of a snapshot), holds [`Schedules::lock_out_changes`] until the command is applied.
 
 mod driver;
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use pflex_common::clock::wall_ms;
-use pflex_proto::{
-    auth::roles::Role,
-    grpc_error_status::{self, Reason},
-    pb::{self, EntityKind},
-};
-use tonic::Status;
-
-pub(in crate::api) use self::driver::run;
 use pflex_mdm_core::{
     command::{Answer, Body, proto},
     health::{Code, Finding, Noun, ObjectState},
@@ -29,57 +21,67 @@ use pflex_mdm_core::{
         model::{Calendar, Policy, PolicyId, Volume},
     },
 };
+use pflex_proto::{
+    auth::roles::Role,
+    grpc_error_status::{self, Reason},
+    pb::{self, EntityKind},
+};
+use tonic::Status;
 
-use crate::api::{Api, auth::access_control::Caller, convert, dry_run, error, projects::sight};
+use crate::api::{Call, Mdm, View, convert, error};
 
 /// The most snapshots that the preview of a schedule change lists as deleted: far below gRPC's 4 MiB limit.
 const MAX_PREVIEWED: usize = 1_000;
 
-/// The state that the API services share with the task that runs snapshot schedules.
-#[derive(Debug, Default)]
+/// Changes, lists and runs the snapshot schedules.
+#[derive(Clone)]
 pub(crate) struct Schedules {
-    lock: tokio::sync::RwLock<()>,
+    mdm: Mdm,
+    changes: Arc<tokio::sync::RwLock<()>>,
     /// Why each snapshot schedule is failing; empty on followers. Lock order: the replicated state first.
-    failures: Mutex<BTreeMap<PolicyId, Failure>>,
+    failures: Arc<Mutex<BTreeMap<PolicyId, Failure>>>,
 }
 
 impl Schedules {
-    pub(in crate::api) async fn lock(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
-        self.lock.write().await
+    pub(in crate::api) fn new(mdm: &Mdm) -> Self {
+        Self { mdm: mdm.clone(), changes: Arc::default(), failures: Arc::default() }
+    }
+
+    pub(in crate::api) async fn lock_out_changes(&self) -> tokio::sync::RwLockWriteGuard<'_, ()> {
+        self.changes.write().await
     }
 
     /// Keeps the scheduler from choosing snapshots to delete. Holders do not exclude one another.
     pub(in crate::api) async fn hold_back(&self) -> tokio::sync::RwLockReadGuard<'_, ()> {
-        self.lock.read().await
+        self.changes.read().await
     }
 
     fn failures(&self) -> MutexGuard<'_, BTreeMap<PolicyId, Failure>> {
         self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-impl Api {
     pub(in crate::api) async fn create_or_update_schedule(
         &self,
+        call: &Call,
         request: pb::SetScheduleRequest,
     ) -> Result<pb::Schedule, Status> {
         let set = set_policy(&request)?;
         let clocks = self.clocks();
-        sight::refuse_foreign(self, EntityKind::Schedule, &set.name).or_else(|refusal| {
+        call.refuse_foreign(EntityKind::Schedule, &set.name).or_else(|refusal| {
             // The state machine says that the name is in use.
             if set.must_be_new { Ok(()) } else { Err(refusal) }
         })?;
-        let _exclusive = self.schedules().lock().await;
-        if Caller::current().role() != Some(Role::Admin)
-            && self.read(false, |state| hastens_backups(state, &set)).await?.1
+        let _exclusive = self.lock_out_changes().await;
+        if call.caller().role() != Some(Role::Admin)
+            && call.inspect(false, |state| hastens_backups(state, &set)).await?.1
         {
             let what = format!(
                 "schedule {}: more backups, or backups at other times, would make its retention delete the present \
                  ones; this change needs the admin role",
                 set.name
             );
-            return Err(self.audit_denial(
-                &Caller::current().name(String::new()),
+            return Err(self.mdm.audit_denial(
+                &call.caller().name(String::new()),
                 grpc_error_status::status(Reason::NotAllowed, what),
             ));
         }
@@ -88,23 +90,27 @@ impl Api {
             Ok((Some(old), new)) => prepare_change(state, old, &new, clocks),
             Ok((None, _)) | Err(_) => Ok(None),
         };
-        let prepared =
-            self.read(false, prepare).await?.1.map_err(|why| grpc_error_status::status(Reason::LimitReached, why))?;
-        if let Some(body) = prepared.filter(|_| !dry_run::is_active()) {
-            self.propose(None, body).await?;
+        let prepared = call
+            .inspect(false, prepare)
+            .await?
+            .1
+            .map_err(|why| grpc_error_status::status(Reason::LimitReached, why))?;
+        if let Some(body) = prepared.filter(|_| !call.is_dry_run()) {
+            call.propose(None, body).await?;
         }
-        let id = self.create(request.request, Body::SetPolicy(set)).await?;
+        let id = call.create(request.request, Body::SetPolicy(set)).await?;
         Ok(self.changed_schedule(id, request.schedule))
     }
 
     pub(in crate::api) async fn change_schedule_state(
         &self,
+        call: &Call,
         request: pb::ChangeScheduleRequest,
     ) -> Result<pb::Schedule, Status> {
         let pb::ChangeScheduleRequest { request, schedule, new_name, paused, secure } = request;
         let body = Body::ChangePolicy(proto::ChangePolicy { name: schedule.clone(), new_name, paused, secure });
-        let _exclusive = self.schedules().lock().await;
-        match self.propose_once(request, body).await? {
+        let _exclusive = self.lock_out_changes().await;
+        match call.propose_once(request, body).await? {
             (_, Answer::Done(done)) => Ok(self.changed_schedule(done.id, schedule)),
             _ => Err(error::unexpected_result()),
         }
@@ -113,12 +119,14 @@ impl Api {
     /// The reply to a change. The schedule may have been deleted since.
     fn changed_schedule(&self, id: u64, name: String) -> pb::Schedule {
         let row = self
+            .mdm
             .read_local(|state| self.schedule_rows(state, state.snapshots().policy(PolicyId(id)).into_iter()).pop());
         row.unwrap_or_else(|| pb::Schedule { id, name, ..pb::Schedule::default() })
     }
 
     pub(in crate::api) async fn preview_change(
         &self,
+        call: &Call,
         request: &pb::SetScheduleRequest,
     ) -> Result<pb::SchedulePreview, Status> {
         let set = set_policy(request)?;
@@ -130,7 +138,7 @@ impl Api {
                 deleted_count: deleted.len() as u64,
             })
         };
-        self.read(false, preview).await?.1
+        call.inspect(false, preview).await?.1
     }
 
     pub(in crate::api) fn schedule_rows<'a>(
@@ -142,14 +150,14 @@ impl Api {
     }
 
     /// Returns the schedules of the volumes and snapshots in the tree of `volume`, with only that tree's volumes.
-    pub(in crate::api) fn schedule_rows_of_tree(&self, state: &State, volume: &Volume) -> Vec<pb::Schedule> {
-        let scope = Caller::sight();
-        let members = || state.snapshots().volumes_of_tree(volume.vtree).filter(|member| scope.sees(&member.project));
+    pub(in crate::api) fn schedule_rows_of_tree(&self, view: View<'_>, volume: &Volume) -> Vec<pb::Schedule> {
+        let state = view.state();
+        let members = || state.snapshots().volumes_of_tree(volume.vtree).filter(|member| view.sees(&member.project));
         let assigned = members().filter_map(|member| state.snapshots().policy(member.policy?));
         let owners = members().filter_map(|member| Some(retention::owner(state, member)?.0));
         let policies: BTreeMap<_, _> = assigned
             .chain(owners)
-            .filter(|policy| scope.sees(&policy.project))
+            .filter(|policy| view.sees(&policy.project))
             .map(|policy| (policy.id, policy))
             .collect();
         let row = |(id, policy)| self.schedule_row(state, policy, members().filter(move |it| it.policy == Some(id)));
@@ -174,16 +182,17 @@ impl Api {
             paused: policy.paused,
             secure: policy.secure,
             project: policy.project.clone(),
-            failure: self.schedules().failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
+            failure: self.failures().get(&policy.id).map(|it| it.why.clone()).unwrap_or_default(),
             volumes: volumes.map(|volume| (volume.id.get(), volume.name.clone())).collect(),
         }
     }
 
     /// The failing snapshot schedules, as warnings for `pflex cluster status` and `pflex why`.
     pub(crate) fn failing_schedules(&self) -> Vec<Finding> {
-        let failures = self.schedules().failures().clone();
+        let failures = self.failures().clone();
         let finding = |(id, failure): (PolicyId, Failure)| {
-            let object = self.read_local(|state| Some(Noun::Schedule.named(&state.snapshots().policy(id)?.name)))?;
+            let object =
+                self.mdm.read_local(|state| Some(Noun::Schedule.named(&state.snapshots().policy(id)?.name)))?;
             let related = failure.volumes.iter().map(|name| Noun::Volume.named(name)).collect();
             Some(Finding { related, ..Finding::warning(Code::ScheduleFailing, object, failure.why) })
         };
@@ -191,7 +200,7 @@ impl Api {
     }
 
     fn clocks(&self) -> Clocks {
-        Clocks { log: self.log_time(), wall_ms: wall_ms() }
+        Clocks { log: self.mdm.log_time(), wall_ms: wall_ms() }
     }
 }
 

@@ -14,7 +14,7 @@ const MAX_HOLDERS: usize = 256;
 pub(super) type MappingKey = (VolumeId, SdcId);
 
 #[derive(Debug, Default)]
-pub(super) struct Holders(BTreeMap<MappingKey, Entry>);
+pub(in crate::api::volume) struct Holders(BTreeMap<MappingKey, Entry>);
 
 #[derive(Debug)]
 struct Entry {
