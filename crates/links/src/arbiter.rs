@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pflex_proto::ids::SdsId;
 
-use crate::{Evidence, Node, Plan, Report, State, Table};
+use crate::{Evidence, LinkEnd, Plan, Report, State, Table};
 
 /// A new fault is planned for once no other has followed for this long, so that the first report does not decide.
 const SETTLE: Duration = Duration::from_millis(600);
@@ -58,7 +58,7 @@ impl Arbiter {
     pub fn refresh(&mut self, now: Duration, max_hold: Duration, has_other_faults: bool) -> Option<Evidence> {
         self.asked.retain(|_, (_, last)| now.saturating_sub(*last) < ASKING_ENDS);
         let new = self.table.refresh(now, max_hold);
-        if new.iter().any(|(_, higher)| matches!(higher, Node::Server(_))) {
+        if new.iter().any(|(_, higher)| matches!(higher, LinkEnd::Server(_))) {
             self.unplanned = Some((self.unplanned.map_or(now, |(first, _)| first), now));
         }
         self.began.get_or_insert(now);
@@ -92,8 +92,8 @@ impl Arbiter {
         let asked = self.asked.entry((proposer, target)).or_insert((now, now));
         asked.1 = now;
         let waited = now.saturating_sub(asked.0);
-        let from = Node::Server(proposer);
-        let to = Node::Server(target);
+        let from = LinkEnd::Server(proposer);
+        let to = LinkEnd::Server(target);
         if self.is_warm(now) && !self.table.is_present(now, to) {
             return true;
         }
@@ -109,10 +109,12 @@ impl Arbiter {
 
     /// Returns whether a server that is down must stay so, although its heartbeats arrive.
     pub fn withholds(&self, now: Duration, server: SdsId) -> bool {
-        let node = Node::Server(server);
+        let node = LinkEnd::Server(server);
         let is_new = self.table.contact(now, node).is_some_and(|(since, _)| now - since < MAX_READMISSION_WAIT);
         let is_bad = |link: &Report| {
-            link.state != State::Good && matches!(link.peer, Node::Server(_)) && self.table.is_present(now, link.peer)
+            link.state != State::Good
+                && matches!(link.peer, LinkEnd::Server(_))
+                && self.table.is_present(now, link.peer)
         };
         self.plan.down.contains(&server) || (is_new && self.table.links_of(now, node).iter().any(is_bad))
     }
@@ -123,7 +125,7 @@ impl Arbiter {
 
     /// Whether a link to a server is troubled, but not yet a fault.
     fn awaits_verdict(&self, now: Duration) -> bool {
-        let mut links = self.table.troubled_links(now).filter(|(_, link)| matches!(link.peer, Node::Server(_)));
+        let mut links = self.table.troubled_links(now).filter(|(_, link)| matches!(link.peer, LinkEnd::Server(_)));
         links.any(|(from, link)| self.table.fault(now, from, link.peer).is_none())
     }
 
@@ -131,14 +133,14 @@ impl Arbiter {
         let mut evidence = Evidence::default();
         for (ends, fault) in self.table.faults(now) {
             match ends {
-                (Node::Server(a), Node::Server(b)) => _ = evidence.servers.insert((a, b), fault.is_current),
-                (Node::Client(a), Node::Server(b)) => _ = evidence.clients.insert((a, b), fault.is_current),
+                (LinkEnd::Server(a), LinkEnd::Server(b)) => _ = evidence.servers.insert((a, b), fault.is_current),
+                (LinkEnd::Client(a), LinkEnd::Server(b)) => _ = evidence.clients.insert((a, b), fault.is_current),
                 _ => {}
             }
         }
         for (from, link) in self.table.troubled_links(now) {
             for end in [from, link.peer] {
-                if let Node::Server(server) = end {
+                if let LinkEnd::Server(server) = end {
                     *evidence.troubled_links.entry(server).or_default() += 1;
                 }
             }
@@ -154,7 +156,8 @@ mod tests {
 
     const HOLD: Duration = Duration::from_secs(300);
 
-    /// Lets servers 1 and 2 report every 100 ms, and server 1 ask to evict server 2 from second 5 on. Returns the delay.
+    /// Lets servers 1 and 2 report every 100 ms, and server 1 ask to evict server 2 from second 5 on. Returns the
+    /// delay.
     fn delay_ms(report: impl Fn(u32, Duration) -> Option<Vec<crate::Report>>, plan: Option<Plan>) -> u128 {
         let mut arbiter = Arbiter::default();
         let start = Duration::from_secs(5);

@@ -1,8 +1,8 @@
 //! The pure parts of surviving a half-working network (safety rule S40). Times are durations since any fixed moment.
 //!
-//! Reading order: each process probes its peers by a [`Schedule`], which yields a [`Report`] for each link. The leader's
-//! [`Table`] confirms the faults among them, [`plan`] decides who is cut off, and the [`Arbiter`] says when to plan and
-//! which evictions must wait. [`better_leader`] moves the leadership off bad links. Below all that, [`Paths`]
+//! Reading order: each process probes its peers by a [`Schedule`], which yields a [`Report`] for each link. The
+//! leader's [`Table`] confirms the faults among them, [`plan`] decides who is cut off, and the [`Arbiter`] says when to
+//! plan and which evictions must wait. [`better_leader`] moves the leadership off bad links. Below all that, [`Paths`]
 //! chooses among the networks of a link.
 
 mod arbiter;
@@ -19,6 +19,6 @@ pub use leadership::better_leader;
 pub use meter::{Outcome, PROBE_TIMEOUT};
 pub use paths::{PathProbe, Paths, Placement, ROUND};
 pub use planner::{Evidence, Layout, Penalty, PgShape, Plan, plan};
-pub use report::{MAX_REPORTS, Node, Report, State};
+pub use report::{LinkEnd, MAX_REPORTS, Report, State};
 pub use schedule::{Candidate, Probe, Schedule};
 pub use table::{Fault, Pair, Table};

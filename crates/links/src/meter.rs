@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::{Node, Report, State};
+use crate::{LinkEnd, Report, State};
 
 /// A probe without an answer by then is lost. Below the second after which TCP would repeat it.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -95,7 +95,7 @@ impl Meter {
         self.lost_large().next().is_some()
     }
 
-    pub(crate) fn report(&self, now: Duration, peer: Node) -> Report {
+    pub(crate) fn report(&self, now: Duration, peer: LinkEnd) -> Report {
         let mut rtts: Vec<_> = self.probes.iter().filter_map(|(_, outcome)| outcome.rtt()).collect();
         rtts.sort_unstable();
         let (state, since) = self.verdict().unwrap_or((State::Good, now));
@@ -158,7 +158,7 @@ mod tests {
         let mut meter = Meter::default();
         let step = Duration::from_millis(50);
         (0..probes).for_each(|nth| meter.record(step * nth, step * nth, outcome(nth)));
-        meter.report(step * probes, Node::Server(SdsId(1)))
+        meter.report(step * probes, LinkEnd::Server(SdsId(1)))
     }
 
     fn lost_if(is_lost: bool) -> Outcome {

@@ -13,7 +13,7 @@ pub const MAX_REPORTS: usize = 40;
 /// A process at one end of a link.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[allow(missing_docs, reason = "the names say it")]
-pub enum Node {
+pub enum LinkEnd {
     Client(SdcId),
     Server(SdsId),
     Mdm(MdmId),
@@ -36,7 +36,7 @@ pub enum State {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Report {
     /// The probed process.
-    pub peer: Node,
+    pub peer: LinkEnd,
     /// The verdict.
     pub state: State,
     /// How long the link has been in a bad state.
@@ -67,8 +67,8 @@ impl Report {
     /// Validates a received report. Returns `None` for a peer or a state that this release does not know.
     pub fn from_message(message: &pb::LinkReport) -> Option<Self> {
         let peer = match message.kind() {
-            ComponentKind::Sds => Node::Server(SdsId(message.id.try_into().ok()?)),
-            ComponentKind::Mdm => Node::Mdm(MdmId(message.id)),
+            ComponentKind::Sds => LinkEnd::Server(SdsId(message.id.try_into().ok()?)),
+            ComponentKind::Mdm => LinkEnd::Mdm(MdmId(message.id)),
             ComponentKind::Sdc | ComponentKind::Mgmt | ComponentKind::Unspecified => return None,
         };
         Some(Self {
@@ -86,9 +86,9 @@ impl Report {
     /// Returns the report as it is sent to the leader.
     pub fn to_message(&self) -> pb::LinkReport {
         let (kind, id) = match self.peer {
-            Node::Client(id) => (ComponentKind::Sdc, id.get().into()),
-            Node::Server(id) => (ComponentKind::Sds, id.get().into()),
-            Node::Mdm(id) => (ComponentKind::Mdm, id.get()),
+            LinkEnd::Client(id) => (ComponentKind::Sdc, id.get().into()),
+            LinkEnd::Server(id) => (ComponentKind::Sds, id.get().into()),
+            LinkEnd::Mdm(id) => (ComponentKind::Mdm, id.get()),
         };
         pb::LinkReport {
             kind: kind.into(),

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::{Node, Outcome, Report, State, meter::Meter};
+use crate::{LinkEnd, Outcome, Report, State, meter::Meter};
 
 /// The time between the probes of a link that works.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ const CLIENT_PROBE_GAP: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Candidate {
     /// The process.
-    pub peer: Node,
+    pub peer: LinkEnd,
     /// Changes when the peer restarts. The probes of its earlier life then say nothing about the link.
     pub life: u64,
     /// The cluster knows that the peer is down, so other links matter more.
@@ -44,7 +44,7 @@ pub struct Candidate {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Probe {
     /// The process to connect to.
-    pub peer: Node,
+    pub peer: LinkEnd,
     /// Whether to send a full-sized packet too.
     pub is_large: bool,
     /// The time of sending.
@@ -57,8 +57,8 @@ pub struct Schedule {
     /// Differs between processes, so that together they cover all links.
     offset: usize,
     interval: Duration,
-    candidates: BTreeMap<Node, Candidate>,
-    links: BTreeMap<Node, Link>,
+    candidates: BTreeMap<LinkEnd, Candidate>,
+    links: BTreeMap<LinkEnd, Link>,
     turn: Option<u64>,
 }
 
@@ -123,7 +123,7 @@ impl Schedule {
     }
 
     /// Probes a peer at once and often, because IO waits for it.
-    pub fn suspect(&mut self, now: Duration, peer: Node) {
+    pub fn suspect(&mut self, now: Duration, peer: LinkEnd) {
         let Some(candidate) = self.candidates.get(&peer) else { return };
         if self.links.len() < MAX_ROUTINE + MAX_TROUBLED || self.links.contains_key(&peer) {
             let link = self.links.entry(peer).or_insert_with(|| Link::new(*candidate, now));
@@ -139,7 +139,7 @@ impl Schedule {
     pub fn take_due(&mut self, now: Duration) -> Vec<Probe> {
         self.rotate(now);
         let due = self.links.iter_mut().filter(|(_, link)| link.due(now, self.interval) <= now);
-        let probe = |(peer, link): (&Node, &mut Link)| {
+        let probe = |(peer, link): (&LinkEnd, &mut Link)| {
             let is_large = !link.candidate.is_local && (now >= link.large_due || link.meter.lacks_large());
             if is_large {
                 link.large_due = now + LARGE_INTERVAL;
@@ -173,7 +173,7 @@ impl Schedule {
     }
 
     /// Returns the verdict on each link that is [bad](Report::is_bad).
-    pub fn trouble(&self, now: Duration) -> Vec<(Node, State)> {
+    pub fn trouble(&self, now: Duration) -> Vec<(LinkEnd, State)> {
         let reports = self.links.iter().filter(|(_, link)| link.meter.has_failed_any());
         let reports = reports.map(|(peer, link)| link.meter.report(now, *peer));
         reports.filter(Report::is_bad).map(|report| (report.peer, report.state)).collect()
@@ -210,8 +210,8 @@ mod tests {
 
     const STEP: Duration = Duration::from_millis(50);
 
-    fn server(id: u32) -> Node {
-        Node::Server(SdsId(id))
+    fn server(id: u32) -> LinkEnd {
+        LinkEnd::Server(SdsId(id))
     }
 
     fn schedule(servers: u32, life: u64) -> Schedule {
@@ -225,7 +225,7 @@ mod tests {
     }
 
     /// Runs the schedule for these seconds, and returns its probes.
-    fn run(schedule: &mut Schedule, seconds: std::ops::Range<u32>, is_cut: impl Fn(Node) -> bool) -> Vec<Probe> {
+    fn run(schedule: &mut Schedule, seconds: std::ops::Range<u32>, is_cut: impl Fn(LinkEnd) -> bool) -> Vec<Probe> {
         let mut sent = Vec::new();
         for now in (seconds.start * 20..seconds.end * 20).map(|step| STEP * step) {
             for probe in schedule.take_due(now) {

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use crate::{MAX_REPORTS, Node, Report, State};
+use crate::{LinkEnd, MAX_REPORTS, Report, State};
 
 /// How long both ends must have been heard during an outage.
 const OVERLAP: Duration = Duration::from_secs(1);
@@ -20,7 +20,7 @@ const FIRST_HOLD: Duration = Duration::from_secs(10);
 const MEMORY: Duration = Duration::from_secs(600);
 
 /// The two ends of a link, in their order.
-pub type Pair = (Node, Node);
+pub type Pair = (LinkEnd, LinkEnd);
 
 /// A link that is bad, or was so lately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,9 +42,9 @@ pub struct Fault {
 /// The reports of all processes.
 #[derive(Debug, Default)]
 pub struct Table {
-    processes: BTreeMap<Node, Process>,
+    processes: BTreeMap<LinkEnd, Process>,
     /// The processes with a troubled link, so that a healthy cluster costs no scan.
-    troubled: BTreeSet<Node>,
+    troubled: BTreeSet<LinkEnd>,
     /// Includes those that are no longer held, until they are forgotten.
     faults: BTreeMap<Pair, Fault>,
 }
@@ -59,20 +59,20 @@ struct Process {
 }
 
 /// Returns the longest silence of a process that works. Servers report each second, and the others at least every ten.
-const fn max_silence(node: Node) -> Duration {
+const fn max_silence(node: LinkEnd) -> Duration {
     match node {
-        Node::Server(_) => Duration::from_secs(3),
-        Node::Client(_) | Node::Mdm(_) => Duration::from_secs(12),
+        LinkEnd::Server(_) => Duration::from_secs(3),
+        LinkEnd::Client(_) | LinkEnd::Mdm(_) => Duration::from_secs(12),
     }
 }
 
-pub(crate) fn pair(a: Node, b: Node) -> Pair {
+pub(crate) fn pair(a: LinkEnd, b: LinkEnd) -> Pair {
     (a.min(b), a.max(b))
 }
 
 impl Table {
     /// Records a report of `from`. `life` identifies its process.
-    pub fn record(&mut self, now: Duration, from: Node, life: u128, mut links: Vec<Report>) {
+    pub fn record(&mut self, now: Duration, from: LinkEnd, life: u128, mut links: Vec<Report>) {
         links.retain(|link| link.peer != from);
         links.truncate(MAX_REPORTS);
         if links.iter().any(Report::is_bad) {
@@ -86,7 +86,7 @@ impl Table {
     }
 
     /// Records whether an MDM acknowledges the leader, which shows sooner than its reports that it runs.
-    pub fn record_contact(&mut self, now: Duration, node: Node) {
+    pub fn record_contact(&mut self, now: Duration, node: LinkEnd) {
         let new = || Process { life: 0, contact: (now, now), reported_at: now, links: Vec::new() };
         let process = self.processes.entry(node).or_insert_with(new);
         let is_unbroken = now.saturating_sub(process.contact.1) < OVERLAP;
@@ -133,39 +133,39 @@ impl Table {
     }
 
     /// Returns the fault of one link, as in [`faults`](Self::faults).
-    pub fn fault(&self, now: Duration, a: Node, b: Node) -> Option<Fault> {
+    pub fn fault(&self, now: Duration, a: LinkEnd, b: LinkEnd) -> Option<Fault> {
         self.faults.get(&pair(a, b)).copied().filter(|fault| fault.is_held(now))
     }
 
     /// Returns each reported link with its reporter.
-    pub fn links(&self, now: Duration) -> impl Iterator<Item = (Node, &Report)> {
+    pub fn links(&self, now: Duration) -> impl Iterator<Item = (LinkEnd, &Report)> {
         self.processes.keys().flat_map(move |from| self.links_of(now, *from).iter().map(|link| (*from, link)))
     }
 
     /// Returns the links between running processes that have lost probes lately.
-    pub fn troubled_links(&self, now: Duration) -> impl Iterator<Item = (Node, &Report)> {
+    pub fn troubled_links(&self, now: Duration) -> impl Iterator<Item = (LinkEnd, &Report)> {
         let all = self.troubled.iter().flat_map(move |from| self.links_of(now, *from).iter().map(|link| (*from, link)));
         all.filter(move |(_, link)| link.is_bad() && self.is_present(now, link.peer))
     }
 
     /// Whether either end has lost probes of the other lately.
-    pub(crate) fn is_troubled(&self, now: Duration, a: Node, b: Node) -> bool {
+    pub(crate) fn is_troubled(&self, now: Duration, a: LinkEnd, b: LinkEnd) -> bool {
         let says = |from, to| self.links_of(now, from).iter().any(|link| link.peer == to && link.is_bad());
         says(a, b) || says(b, a)
     }
 
     /// Whether a process reports any link. Those of release 0.5.0 do not.
-    pub(crate) fn probes(&self, now: Duration, node: Node) -> bool {
+    pub(crate) fn probes(&self, now: Duration, node: LinkEnd) -> bool {
         !self.links_of(now, node).is_empty()
     }
 
     /// Whether the leader hears from a process.
-    pub fn is_present(&self, now: Duration, node: Node) -> bool {
+    pub fn is_present(&self, now: Duration, node: LinkEnd) -> bool {
         self.present(now, node).is_some()
     }
 
     /// Returns the beginning and the end of the present contact with a process.
-    pub(crate) fn contact(&self, now: Duration, node: Node) -> Option<(Duration, Duration)> {
+    pub(crate) fn contact(&self, now: Duration, node: LinkEnd) -> Option<(Duration, Duration)> {
         self.present(now, node).map(|process| process.contact)
     }
 
@@ -174,16 +174,16 @@ impl Table {
         self.processes.retain(|node, process| process.is_heard(now, *node));
     }
 
-    fn present(&self, now: Duration, node: Node) -> Option<&Process> {
+    fn present(&self, now: Duration, node: LinkEnd) -> Option<&Process> {
         self.processes.get(&node).filter(|process| process.is_heard(now, node))
     }
 
-    pub(crate) fn links_of(&self, now: Duration, node: Node) -> &[Report] {
+    pub(crate) fn links_of(&self, now: Duration, node: LinkEnd) -> &[Report] {
         let process = self.processes.get(&node).filter(|it| now.saturating_sub(it.reported_at) < max_silence(node));
         process.map_or(&[], |process| &process.links)
     }
 
-    fn is_confirmed(&self, now: Duration, from: Node, link: &Report) -> bool {
+    fn is_confirmed(&self, now: Duration, from: LinkEnd, link: &Report) -> bool {
         let Some((reporter, peer)) = self.present(now, from).zip(self.present(now, link.peer)) else { return false };
         match link.state {
             State::Good => false,
@@ -192,7 +192,7 @@ impl Table {
             State::Down => {
                 let both_heard = reporter.contact.0.max(peer.contact.0);
                 let ago = |it| reporter.reported_at.saturating_sub(it);
-                let needed = if matches!(link.peer, Node::Mdm(_)) { MDM_OVERLAP } else { OVERLAP };
+                let needed = if matches!(link.peer, LinkEnd::Mdm(_)) { MDM_OVERLAP } else { OVERLAP };
                 let overlap = reporter.reported_at.min(peer.contact.1).saturating_sub(ago(link.age).max(both_heard));
                 // A slow schedule may not have probed the peer since its return.
                 overlap >= needed && ago(link.idle) >= both_heard + needed / 2
@@ -202,7 +202,7 @@ impl Table {
 }
 
 impl Process {
-    fn is_heard(&self, now: Duration, node: Node) -> bool {
+    fn is_heard(&self, now: Duration, node: LinkEnd) -> bool {
         now.saturating_sub(self.contact.1) < max_silence(node)
     }
 }
@@ -219,8 +219,8 @@ pub(crate) mod tests {
 
     use super::*;
 
-    pub(crate) const fn server(id: u32) -> Node {
-        Node::Server(SdsId(id))
+    pub(crate) const fn server(id: u32) -> LinkEnd {
+        LinkEnd::Server(SdsId(id))
     }
 
     /// Returns a report on a link that is down for this many seconds, or works.

@@ -41,7 +41,7 @@ pub use group::{
 pub use network::{fault_injection::FaultInjector, relayed_calls::RelayedCall};
 pub use offline::OfflineStore;
 pub use openraft_types::EncodedCommand;
-pub use openraft_types::MdmNode;
+pub use openraft_types::MemberRecord;
 pub use store_error::StoreError;
 pub use store_identity::StoreIdentity;
 pub use timings::StageLatencies;

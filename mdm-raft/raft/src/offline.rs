@@ -15,7 +15,7 @@ use pflex_proto::ids::{ClusterId, MdmId};
 use super::{
     fatal::FatalHook,
     log_store::LogStore,
-    openraft_types::{MdmNode, Membership},
+    openraft_types::{MemberRecord, Membership},
     state_store::StateStore,
     store_error::StoreError,
     store_identity,
@@ -44,7 +44,7 @@ impl OfflineStore {
     ///
     /// # Errors
     /// When the log cannot be read.
-    pub fn members(&self) -> Result<BTreeMap<MdmId, MdmNode>, StoreError> {
+    pub fn members(&self) -> Result<BTreeMap<MdmId, MemberRecord>, StoreError> {
         let newest = self.log.last_membership()?;
         let membership = newest.unwrap_or_else(|| self.state.membership().clone());
         Ok(membership.nodes().map(|(id, node)| (*id, node.clone())).collect())
@@ -54,7 +54,7 @@ impl OfflineStore {
     ///
     /// # Errors
     /// When the store cannot be written. Repeating the call completes the change.
-    pub fn readdress(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
+    pub fn readdress(&mut self, members: &BTreeMap<MdmId, MemberRecord>) -> Result<(), StoreError> {
         let change = |membership: &Membership| readdressed(membership, members);
         self.state.readdress(&change)?;
         // Update the Raft log last, so that `Self::members` returns the old addresses until the change is complete.
@@ -63,15 +63,15 @@ impl OfflineStore {
 
     /// Simulates a crash in an offline MDM address change, between updating the state and the Raft log.
     #[cfg(test)]
-    pub(super) fn readdress_state_only(&mut self, members: &BTreeMap<MdmId, MdmNode>) -> Result<(), StoreError> {
+    pub(super) fn readdress_state_only(&mut self, members: &BTreeMap<MdmId, MemberRecord>) -> Result<(), StoreError> {
         self.state.readdress(&|membership| readdressed(membership, members))
     }
 }
 
 /// Returns the Raft `membership` with the MDMs' new addresses, or `None` if nothing changes.
-fn readdressed(membership: &Membership, members: &BTreeMap<MdmId, MdmNode>) -> Option<Membership> {
+fn readdressed(membership: &Membership, members: &BTreeMap<MdmId, MemberRecord>) -> Option<Membership> {
     let mut changed = false;
-    let nodes: BTreeMap<MdmId, MdmNode> = membership
+    let nodes: BTreeMap<MdmId, MemberRecord> = membership
         .nodes()
         .map(|(id, node)| {
             let new = members.get(id).filter(|new| new.store == node.store && *new != node);

@@ -8,7 +8,7 @@ use std::{fmt, ops::Deref, sync::Arc};
 use bytes::Bytes;
 use openraft::RaftTypeConfig;
 use pflex_mdm_core::command::{Command, Outcome};
-pub use pflex_mdm_core::quorum::MdmNode;
+pub use pflex_mdm_core::quorum::MemberRecord;
 use pflex_proto::ids::{LogTime, MdmId};
 use prost::Message as _;
 
@@ -88,7 +88,7 @@ openraft::declare_raft_types!(
         D = Proposal,
         R = Reply,
         NodeId = MdmId,
-        Node = MdmNode,
+        Node = MemberRecord,
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, MdmId>,
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
@@ -107,7 +107,7 @@ pub type Entry = openraft::alias::EntryOf<TypeConfig>;
 /// What a Raft log entry carries.
 pub type Payload = <TypeConfig as RaftTypeConfig>::Payload;
 /// The MDMs in the Raft group, and which of them vote.
-pub type Membership = openraft::Membership<MdmId, MdmNode>;
+pub type Membership = openraft::Membership<MdmId, MemberRecord>;
 /// A Raft membership with the id of the log entry that introduced it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 /// What a Raft snapshot covers.

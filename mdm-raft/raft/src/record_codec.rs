@@ -14,7 +14,7 @@ use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 use prost::Message;
 
 use super::openraft_types::{
-    EncodedCommand, Entry, LeaderId, LogId, MdmNode, Membership, Proposal, StoredMembership, Vote, log_id,
+    EncodedCommand, Entry, LeaderId, LogId, MemberRecord, Membership, Proposal, StoredMembership, Vote, log_id,
 };
 use crate::pb;
 
@@ -148,11 +148,11 @@ fn membership_from_pb(membership: pb::Membership) -> Result<Membership, RecordEr
     }
     let configs = membership.configs.into_iter().map(|voters| voters.nodes.into_iter().map(MdmId).collect()).collect();
     let nodes = membership.nodes.into_iter().map(|(id, node)| Ok((MdmId(id), node_from_pb(node)?)));
-    let nodes: std::collections::BTreeMap<MdmId, MdmNode> = nodes.collect::<Result<_, RecordError>>()?;
+    let nodes: std::collections::BTreeMap<MdmId, MemberRecord> = nodes.collect::<Result<_, RecordError>>()?;
     Membership::new(configs, nodes).map_err(|_| RecordError::Field("membership"))
 }
 
-fn node_to_pb(node: &MdmNode) -> pb::Node {
+fn node_to_pb(node: &MemberRecord) -> pb::Node {
     pb::Node {
         raft_address: node.raft_address.clone(),
         api_address: node.api_address.clone(),
@@ -160,9 +160,9 @@ fn node_to_pb(node: &MdmNode) -> pb::Node {
     }
 }
 
-fn node_from_pb(node: pb::Node) -> Result<MdmNode, RecordError> {
+fn node_from_pb(node: pb::Node) -> Result<MemberRecord, RecordError> {
     let store = StoreUuid::from_slice(&node.store).map_err(|_| RecordError::Field("node.store"))?;
-    Ok(MdmNode { raft_address: node.raft_address, api_address: node.api_address, store })
+    Ok(MemberRecord { raft_address: node.raft_address, api_address: node.api_address, store })
 }
 
 #[cfg(test)]
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn every_payload_round_trips() {
-        let members = [(MdmId(1), MdmNode::default()), (MdmId(2), MdmNode::default())];
+        let members = [(MdmId(1), MemberRecord::default()), (MdmId(2), MemberRecord::default())];
         let membership = Membership::from(std::collections::BTreeMap::from(members));
         let proposal = Proposal { log_time: LogTime(5), command: Command::default().into() };
         for payload in [EntryPayload::Blank, EntryPayload::Normal(proposal), EntryPayload::Membership(membership)] {

@@ -13,7 +13,7 @@ use pflex_proto::ids::{LogTime, Revision};
 use super::{
     durable_fs,
     log_store::LogStore,
-    openraft_types::{LeaderId, LogId, MdmNode, StoredMembership, Vote},
+    openraft_types::{LeaderId, LogId, MemberRecord, StoredMembership, Vote},
     snapshot::{self, SnapshotStore},
     state_store::{AppliedPosition, StateStore},
     store_error::StoreError,
@@ -31,7 +31,7 @@ pub(super) struct InitialPosition {
 pub(super) fn make_store(
     dir: &Path,
     identity: StoreIdentity,
-    node: MdmNode,
+    node: MemberRecord,
     state: &State,
     initial: InitialPosition,
 ) -> Result<(), StoreError> {

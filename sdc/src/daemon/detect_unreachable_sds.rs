@@ -13,7 +13,7 @@ use futures::{StreamExt as _, stream};
 use pflex_common::links::Prober;
 use pflex_common::map::{ClusterMap, Watcher};
 use pflex_common::shutdown::Shutdown;
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_proto::ids::{DeviceId, SdsId, VolumeId};
 use pflex_proto::pb;
 use tokio::sync::watch;
@@ -74,7 +74,7 @@ pub(super) async fn monitor(
             let Some(map) = map.borrow().clone() else { continue };
             let stalls = engine.stalls().current(Instant::now());
             let stalled = stalls.iter().filter_map(|stall| map.devices.get(&stall.device));
-            stalled.for_each(|device| links.suspect(Node::Server(device.sds)));
+            stalled.for_each(|device| links.suspect(LinkEnd::Server(device.sds)));
             let suspects = probe_results.suspects(&stalls, &map, Instant::now());
             let tries = stream::iter(suspects).map(|(sds, suspect)| {
                 let engine = &engine;

@@ -15,7 +15,7 @@ use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_common::net::Endpoint;
 use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_proto::auth::io_token::{KEY_SIZE, Rights, TokenKey};
 use pflex_proto::grpc_error_status::Reason;
 use pflex_proto::ids::{ClusterGeneration, ClusterId, ProcessId, Revision, SdcId, VolumeId};
@@ -367,7 +367,7 @@ impl HealthReportTask {
     /// Probes the servers and reports health until `shutdown`: periodically, and immediately when links, unreachable
     /// servers or missing volume keys change.
     pub(super) async fn run(self, shutdown: Shutdown) {
-        let probing = links::follow_map(self.links.clone(), Node::Client(self.identity.sdc), self.map.clone());
+        let probing = links::follow_map(self.links.clone(), LinkEnd::Client(self.identity.sdc), self.map.clone());
         tokio::join!(self.report(shutdown.clone()), async {
             shutdown.run_until_cancelled(probing).await;
         });

@@ -15,7 +15,7 @@ use tracing::error;
 
 use super::{
     Server,
-    grace::Attester,
+    grace::AttestService,
     health_report_and_stats::{self, ManagementService},
 };
 
@@ -108,14 +108,14 @@ pub(super) async fn serve(
         move || server.upgrade().map(|server| health_report_and_stats::check(&server)).unwrap_or_default()
     });
     let tls = server.client.tls().clone();
-    let witness = WitnessServer::new(Attester(Arc::clone(&server)));
+    let attester = WitnessServer::new(AttestService(Arc::clone(&server)));
     let managed = routes(health.clone()).add_service(SdsManagementServer::new(ManagementService { server, map }));
     Ok([
         GrpcPort::serve(
             "control",
             control,
             tls.clone(),
-            routes(health).add_service(logs::service(log_reporter)).add_service(witness),
+            routes(health).add_service(logs::service(log_reporter)).add_service(attester),
             None,
         )?,
         GrpcPort::serve("management", management, tls, managed, Some(pages))?,

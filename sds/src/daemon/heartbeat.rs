@@ -158,7 +158,7 @@ async fn run_stream(
         on_reply();
         answered.record(beat_sent_ms);
         if let Some(stamp) = server.log_time.observe(term, LogTime(log_time_ms), at) {
-            server.grace.witness().observe(stamp, terms);
+            server.grace.attester().observe(stamp, terms);
         }
         for device in server.devices().iter() {
             // If the data thread's queue is full, dropping this timestamp is harmless; the next one replaces it.
@@ -271,7 +271,7 @@ async fn send_heartbeats(server: Arc<Server>, heartbeats: mpsc::Sender<Beat>, an
             unanswered_ms: answered.unanswered_ms(before, sent_ms),
             padding,
             links: server.link_reports(),
-            attestation: Some(server.grace.witness().attestation().unwrap_or_default().into()),
+            attestation: Some(server.grace.attester().attestation().unwrap_or_default().into()),
             ended_peers: ended_peers.clone(),
         };
         before = sent_ms;

@@ -17,7 +17,7 @@ use pflex_common::{
     shutdown::Shutdown,
     telemetry,
 };
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_proto::{
     ids::{ClusterId, DeviceId, DeviceUuid, ProcessId, Revision, SdsId},
     pb::{Addresses, ComponentKind, LeaveRequest},
@@ -292,7 +292,7 @@ fn start_tasks(server: &Arc<Server>, config: &SdsConfig, watcher: &map::Watcher,
     tasks.spawn(health_report_and_stats::sample_rates(Arc::clone(server)));
     tasks.spawn(memory::redistribute(Arc::clone(server)));
     tasks.spawn(data_port::run(Arc::clone(server), data, watcher.clone()));
-    tasks.spawn(pflex_common::links::follow_map(server.links.clone(), Node::Server(server.id), watcher.clone()));
+    tasks.spawn(pflex_common::links::follow_map(server.links.clone(), LinkEnd::Server(server.id), watcher.clone()));
     tasks.spawn(heartbeat::run(Arc::clone(server)));
     tasks.spawn(super::grace::run(Arc::clone(server), watcher.clone()));
     tasks.spawn(super::grace::rehearsal::run(Arc::clone(server), watcher.clone()));

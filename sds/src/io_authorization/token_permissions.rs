@@ -418,14 +418,14 @@ pub(super) mod tests {
     fn an_expired_token_has_the_grace_unless_it_is_revoked_foreign_or_for_single_operations() {
         use std::time::Duration;
 
-        use pflex_common::grace::{Terms, Witness};
+        use pflex_common::grace::{Attester, Terms};
         use pflex_proto::ids::{ClusterGeneration, Revision, SdsId};
 
         let at = |seconds| MonotonicTime::from_start(Duration::from_secs(seconds));
-        let mut witness = Witness::new(SdsId(1), ClusterGeneration(1));
-        let terms = Terms { revision: Revision(1), length: Duration::from_secs(900), witnesses: vec![SdsId(1)] };
-        witness.observe(token().issued, terms);
-        let permit = witness.permit(at(600));
+        let mut attester = Attester::new(SdsId(1), ClusterGeneration(1));
+        let terms = Terms { revision: Revision(1), length: Duration::from_secs(900), attesters: vec![SdsId(1)] };
+        attester.observe(token().issued, terms);
+        let permit = attester.permit(at(600));
         let open = |token: Token, epoch, process, seconds| {
             let leader_time = Some(LeaderTime { stamp: token.issued, age: Duration::from_secs(seconds) });
             let now = AuthContext { map: &map(epoch), leader_time, grace: Some((&permit, at(seconds))) };

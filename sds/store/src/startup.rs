@@ -36,7 +36,7 @@ use super::{
     layers::moving::Moving,
     meta::{
         Batch, MetaStore, commit_blocking, device_db::DeviceDb, location::Databases, pg_configs::PersistedConfig,
-        witness,
+        progress_copy,
     },
     pg::Pg,
     pg_split::{PoolPgCount, PoolSplits},
@@ -272,7 +272,7 @@ impl Store {
         ring::rewrite(device.as_ref(), &superblock, &recovered.unreadable)?;
         if superblock.self_contained {
             let progress = ProgressRecord { group: recovered.head.sequence - 1, ..recovered.progress };
-            databases.reset_witness(superblock.uuid, progress);
+            databases.reset_progress_copy(superblock.uuid, progress);
         }
         if let Some(slots) = recovered.rebuilt.take() {
             let Recovered { saved_index, chunks, progress, salvaged, .. } = &mut recovered;
@@ -327,9 +327,9 @@ impl Store {
         let recovered = replay(&databases, &superblock, row, config)?;
         if superblock.self_contained
             && !may_be_older
-            && let Some(witness) = witness::read(server.as_ref(), superblock.uuid)
+            && let Some(progress_copy) = progress_copy::read(server.as_ref(), superblock.uuid)
         {
-            witness.check_device(superblock.generation, recovered.head.sequence - 1).map_err(incomplete)?;
+            progress_copy.check_device(superblock.generation, recovered.head.sequence - 1).map_err(incomplete)?;
         }
         if recovered.head.sequence < config.journal_groups && !may_be_older {
             return Err(incomplete(format!(
@@ -352,7 +352,7 @@ impl Store {
     ) -> Result<(Superblock, Databases, Recovered), OpenError> {
         check_cluster_and_size(device.as_ref(), &superblock, config)?;
         let generation = match superblock.self_contained {
-            true => witness::read(server.as_ref(), superblock.uuid).map(|witness| witness.generation),
+            true => progress_copy::read(server.as_ref(), superblock.uuid).map(|progress_copy| progress_copy.generation),
             false => device_row_of(server.as_ref(), &superblock)?.map(|row| row.generation),
         };
         superblock.generation = superblock.generation.max(generation.unwrap_or(0)) + 1;

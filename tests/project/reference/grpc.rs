@@ -153,7 +153,8 @@ fn service_section<'a>(
     if rows.is_empty() {
         return None;
     }
-    let mut section = place.heading(service.name()) + &table(["method", "request → reply", "role", "in a project", "dry run", "notes"], rows);
+    let mut section = place.heading(service.name())
+        + &table(["method", "request → reply", "role", "in a project", "dry run", "notes"], rows);
     section += &format!("\nDefined in `{}`.", place.file.name());
     if !internal.is_empty() {
         section += &format!(" Internal methods: {}.", internal.join(", "));

@@ -11,7 +11,7 @@ use std::{
 use pflex_proto::ids::{LogTime, Revision, SdsId};
 
 use super::{
-    Attestation, LEASE, MAX_TOKEN_LEAD_MS, REVOKED_WITHIN_MS, TOKEN_LIFETIME_MS, Terms, between, witness::BREAK,
+    Attestation, LEASE, MAX_TOKEN_LEAD_MS, REVOKED_WITHIN_MS, TOKEN_LIFETIME_MS, Terms, attester::BREAK, between,
 };
 use crate::clock::MonotonicTime;
 
@@ -61,7 +61,7 @@ struct Sample {
 /// Why tokens may still have the grace.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Obstacle {
-    /// The witnesses that the leader does not reach. Empty if it reaches enough.
+    /// The attesters that the leader does not reach. Empty if it reaches enough.
     pub unheard: Vec<SdsId>,
     /// How long the wait lasts if no more are reached.
     pub left: Duration,
@@ -114,7 +114,7 @@ impl Fence {
         };
         let waited = self.samples.iter().find(|it| it.log_time >= issued_by).map(|it| now.since(it.at));
         let obstacle = |terms: &Terms| match self.unheard(terms, now) {
-            unheard if 2 * unheard.len() <= terms.witnesses.len() => Obstacle { unheard: Vec::new(), left: SOON },
+            unheard if 2 * unheard.len() <= terms.attesters.len() => Obstacle { unheard: Vec::new(), left: SOON },
             unheard => Obstacle { unheard, left: run_out(terms).saturating_sub(waited.unwrap_or_default()).max(SOON) },
         };
         terms.iter().filter(is_open).map(obstacle).max_by_key(|it| (it.left, it.unheard.len()))
@@ -141,29 +141,29 @@ impl Fence {
         self.reports.get(&server).is_some_and(|report| report.attestation.is_none())
     }
 
-    /// Returns since when most witnesses had heard no leader, if they have just returned from such a break. Their marks
+    /// Returns since when most attesters had heard no leader, if they have just returned from such a break. Their marks
     /// show it for as long as they are held.
     pub fn recent_break(&self, terms: &Terms, now: MonotonicTime) -> Option<LogTime> {
         let held_mark = |server: &SdsId| {
             let report = self.reports.get(server).filter(|_| self.is_heard(*server, now))?;
             report.attestation.map(|it| it.expired).filter(|mark| between(*mark, report.log_time) > BREAK)
         };
-        let mut marks = Vec::from_iter(terms.witnesses.iter().filter_map(held_mark));
+        let mut marks = Vec::from_iter(terms.attesters.iter().filter_map(held_mark));
         marks.sort_unstable();
-        marks.get(terms.witnesses.len() / 2).copied()
+        marks.get(terms.attesters.len() / 2).copied()
     }
 
     fn unheard(&self, terms: &Terms, now: MonotonicTime) -> Vec<SdsId> {
-        terms.witnesses.iter().copied().filter(|server| !self.is_heard(*server, now) && !self.is_off(*server)).collect()
+        terms.attesters.iter().copied().filter(|server| !self.is_heard(*server, now) && !self.is_off(*server)).collect()
     }
 
-    /// Returns how far half of the witnesses have got.
+    /// Returns how far half of the attesters have got.
     fn reported(&self, terms: &Terms, newest: Revision, log_time: LogTime) -> Progress {
         // A server that attests nothing now begins with a later timestamp, and with the terms of that time.
         let values = |report: &Report| report.attestation.map_or((log_time, newest), |it| (it.expired, it.terms));
-        let mut reports = Vec::from_iter(terms.witnesses.iter().filter_map(|it| self.reports.get(it)).map(values));
+        let mut reports = Vec::from_iter(terms.attesters.iter().filter_map(|it| self.reports.get(it)).map(values));
         reports.sort_unstable_by(|a, b| b.cmp(a));
-        let half = terms.witnesses.len().div_ceil(2);
+        let half = terms.attesters.len().div_ceil(2);
         let expired = half.checked_sub(1).map_or(Some(log_time), |last| reports.get(last).map(|(expired, _)| *expired));
         Progress {
             issued_by: expired.and_then(|expired| expired.0.checked_sub(TOKEN_LIFETIME_MS)).map(LogTime),

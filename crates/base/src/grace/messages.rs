@@ -14,7 +14,7 @@ impl From<&pb::GraceTerms> for Terms {
         Self {
             revision: Revision(terms.revision),
             length: Duration::from_secs(terms.length_s.into()),
-            witnesses: terms.witness_ids.iter().copied().map(SdsId).collect(),
+            attesters: terms.witness_ids.iter().copied().map(SdsId).collect(),
         }
     }
 }

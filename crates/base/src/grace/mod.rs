@@ -1,23 +1,23 @@
 //! The grace: IO tokens outlive their expiry while the cluster has no quorum (safety rule S41). Pure.
 //!
 //! A server cannot tell a missing quorum from a leader that it does not reach. So it asks the other servers how far
-//! the leader's clock has got: a token stays valid while a majority of them has not seen it expire ([`Witness`]). The
+//! the leader's clock has got: a token stays valid while a majority of them has not seen it expire ([`Attester`]). The
 //! leader in turn counts a token as gone only once half of them have ([`Fence`]). A half and a majority always share a
 //! server.
 
+mod attester;
 mod fence;
 mod messages;
 #[cfg(test)]
 mod simulation;
-mod witness;
 
 use std::time::Duration;
 
 use pflex_proto::ids::{ClusterGeneration, LogTime, Revision, SdsId};
 
 pub use self::{
+    attester::{Attester, Outage, Permit, Verdict},
     fence::{Fence, Obstacle},
-    witness::{Outage, Permit, Verdict, Witness},
 };
 
 /// The lifetime of an IO token (safety rule S21).
@@ -41,7 +41,7 @@ pub struct Terms {
     /// How long a token may outlive its expiry.
     pub length: Duration,
     /// The servers of which a majority must attest.
-    pub witnesses: Vec<SdsId>,
+    pub attesters: Vec<SdsId>,
 }
 
 /// What a server tells its peers and the leader. Within one generation its values never fall, also across restarts.

@@ -1,4 +1,4 @@
-//! Runs witnesses and a fence under generated outages, partitions, restarts, changes of the terms and restores.
+//! Runs attesters and a fence under generated outages, partitions, restarts, changes of the terms and restores.
 //!
 //! Revocations, forced promotions, NVMe claims and moves of a disk all wait until the tokens issued so far are gone, so
 //! one kind of fence stands for them. No server ever learns of it through the map.
@@ -36,7 +36,7 @@ struct Server {
     /// Servers on the same side reach each other.
     side: u8,
     generation: ClusterGeneration,
-    witness: Witness,
+    attester: Attester,
     clock: LogTimeFollower,
     permit: Permit,
 }
@@ -82,9 +82,9 @@ fn id(server: usize) -> SdsId {
 
 impl Server {
     fn start(number: usize, generation: ClusterGeneration) -> Self {
-        let witness = Witness::new(id(number), generation);
+        let attester = Attester::new(id(number), generation);
         let clock = LogTimeFollower::default();
-        Self { is_on: true, reaches_leader: true, side: 0, generation, witness, clock, permit: Permit::default() }
+        Self { is_on: true, reaches_leader: true, side: 0, generation, attester, clock, permit: Permit::default() }
     }
 
     fn accepts(&self, (generation, issued): (ClusterGeneration, LogTime), now: MonotonicTime) -> bool {
@@ -143,9 +143,9 @@ impl World {
                 _ => {}
             }
             let asked = if self.bug == Some(Bug::LeaseCountsFromTheAnswer) { now } else { asked };
-            self.servers[to].witness.record(id(from), attestation, at(asked));
+            self.servers[to].attester.record(id(from), attestation, at(asked));
         }
-        self.servers.iter_mut().for_each(|server| server.permit = server.witness.permit(at(now)));
+        self.servers.iter_mut().for_each(|server| server.permit = server.attester.permit(at(now)));
     }
 
     fn heartbeat(&mut self, number: usize) {
@@ -157,25 +157,25 @@ impl World {
         if server.generation != self.generation {
             *server = Server { side: server.side, ..Server::start(number, self.generation) };
         }
-        let is_starting = server.witness.attestation().is_none();
+        let is_starting = server.attester.attestation().is_none();
         self.log_time = self.log_time.max(server.clock.now(now).unwrap_or_default().0);
-        let report = Some(server.witness.attestation().unwrap_or_default());
+        let report = Some(server.attester.attestation().unwrap_or_default());
         let report = report.filter(|_| !is_starting || self.bug != Some(Bug::StartingServerCountsAsOff));
         self.fence.record(id(number), report, LogTime(self.log_time), now);
 
         let mut terms = self.terms.last().cloned().unwrap_or_default();
         match self.bug {
             Some(Bug::GraceNeverEnds) => terms.length *= 100,
-            Some(Bug::HalfAttests) if terms.witnesses.len() % 2 == 0 => {
-                let other = terms.witnesses.iter().position(|it| *it != id(number));
-                other.into_iter().for_each(|other| _ = terms.witnesses.remove(other));
+            Some(Bug::HalfAttests) if terms.attesters.len() % 2 == 0 => {
+                let other = terms.attesters.iter().position(|it| *it != id(number));
+                other.into_iter().for_each(|other| _ = terms.attesters.remove(other));
             }
-            Some(Bug::RestartForgets) if is_starting => server.witness.observe(LogTime(0), terms.clone()),
-            Some(Bug::NewTermsRevive) if !is_starting => server.witness.observe(LogTime(0), terms.clone()),
+            Some(Bug::RestartForgets) if is_starting => server.attester.observe(LogTime(0), terms.clone()),
+            Some(Bug::NewTermsRevive) if !is_starting => server.attester.observe(LogTime(0), terms.clone()),
             _ => {}
         }
         server.clock.observe(self.term, LogTime(self.log_time), now);
-        server.witness.observe(server.clock.now(now).unwrap(), terms);
+        server.attester.observe(server.clock.now(now).unwrap(), terms);
     }
 
     fn lead(&mut self) {
@@ -192,10 +192,10 @@ impl World {
         }
         let retired = self.fence.retired(&self.terms);
         self.terms.retain(|terms| !retired.contains(&terms.revision));
-        let witnesses = Vec::from_iter(self.members.iter().copied().map(id));
-        if self.terms.last().is_none_or(|last| (last.length, &last.witnesses) != (self.length, &witnesses)) {
+        let attesters = Vec::from_iter(self.members.iter().copied().map(id));
+        if self.terms.last().is_none_or(|last| (last.length, &last.attesters) != (self.length, &attesters)) {
             self.revision += 1;
-            self.terms.push(Terms { revision: Revision(self.revision), length: self.length, witnesses });
+            self.terms.push(Terms { revision: Revision(self.revision), length: self.length, attesters });
         }
         let skipped = if self.bug == Some(Bug::FormerTermsIgnored) { self.terms.len() - 1 } else { 0 };
         let has_ended = |wait: &mut Wait| {
@@ -210,11 +210,11 @@ impl World {
 
     fn ask(&mut self, number: usize) {
         let server = &self.servers[number];
-        let peers = server.clock.now(at(self.now)).and_then(|log_time| server.witness.peers_to_ask(log_time));
+        let peers = server.clock.now(at(self.now)).and_then(|log_time| server.attester.peers_to_ask(log_time));
         for peer in peers.into_iter().flatten().map(|peer| peer.0 as usize) {
             let other = &self.servers[peer];
             let answer =
-                other.witness.attestation().filter(|_| server.is_on && other.is_on && other.side == server.side);
+                other.attester.attestation().filter(|_| server.is_on && other.is_on && other.side == server.side);
             self.answers.extend(answer.map(|it| (self.now + self.delay_ms, number, peer, it, self.now)));
         }
     }
@@ -411,7 +411,7 @@ fn a_token_lasts_through_an_outage_a_failure_and_the_return_of_the_quorum() {
     assert!(world.serves(token, &[1, 2], 25));
     world.run(10);
     assert!(!world.serves(token, &[1], 1), "with a quorum, tokens expire again");
-    assert_eq!(world.servers[1].witness.peers_to_ask(LogTime(world.log_time)), None);
+    assert_eq!(world.servers[1].attester.peers_to_ask(LogTime(world.log_time)), None);
 }
 
 #[test]
@@ -419,7 +419,7 @@ fn the_grace_pauses_without_a_majority_and_ends_after_its_length() {
     let mut world = World::new(3, 300, None);
     let token = *world.tokens.last().unwrap();
     let outage = |world: &mut World| {
-        let outage = world.servers[0].witness.outage(LogTime(world.log_time), at(world.now))?;
+        let outage = world.servers[0].attester.outage(LogTime(world.log_time), at(world.now))?;
         Some((outage.age.as_secs(), outage.left.as_secs(), outage.is_attested))
     };
     assert_eq!(outage(&mut world), None);

@@ -17,7 +17,7 @@ use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
     net::TlsContext,
 };
-use pflex_links::{Node, Report, State};
+use pflex_links::{LinkEnd, Report, State};
 use pflex_proto::{
     ids::{ClusterGeneration, Revision, SdsId},
     pb::{
@@ -145,7 +145,7 @@ impl Component {
         let first = (u64::from(self.number) + wall_ms() / PROBE_TURN_MS) * u64::from(PROBED_SERVERS);
         let peers = (0..servers.min(PROBED_SERVERS.into())).map(|offset| (1 + (first + offset) % servers) as u32);
         let report = |peer| Report {
-            peer: Node::Server(SdsId(peer)),
+            peer: LinkEnd::Server(SdsId(peer)),
             state: State::Good,
             age: Duration::ZERO,
             idle: Duration::from_millis(100),

@@ -1,4 +1,5 @@
-//! What the played processes do for one real server: they are its replicas, probe it, and exchange attestations with it.
+//! What the played processes do for one real server: they are its replicas, probe it, and exchange attestations with
+//! it.
 //!
 //! All played servers share one data port and one control port. Their replicas are empty, and take no writes.
 
@@ -12,7 +13,7 @@ use pflex_common::{
     map::SdsInfo,
     net::{Dial as _, TlsContext, data_connection::accept_data, incoming},
 };
-use pflex_links::{Candidate, Node};
+use pflex_links::{Candidate, LinkEnd};
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
     data::{Hello, HelloReply, Progress},
@@ -144,7 +145,7 @@ pub(super) async fn probe(fleet: Arc<Fleet>, real: Arc<SdsInfo>) -> anyhow::Resu
     let servers = fleet.args.sds / fleet.args.pools + 1;
     let clients = fleet.args.sdc / fleet.args.pools * PROBED_SERVERS.min(servers) / servers;
     let target = Target {
-        candidate: Candidate { peer: Node::Server(real.id), life: 0, is_down: false, is_local: false },
+        candidate: Candidate { peer: LinkEnd::Server(real.id), life: 0, is_down: false, is_local: false },
         name: real.name.clone(),
         address: real.data.clone().context("the real server has no data port")?,
     };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pflex_links::{Candidate, Node, Outcome, Probe, Report, Schedule, State};
+use pflex_links::{Candidate, LinkEnd, Outcome, Probe, Report, Schedule, State};
 use pflex_proto::pb;
 use tokio::{
     sync::{Notify, watch},
@@ -59,13 +59,13 @@ struct Shared {
     links: Mutex<Links>,
     rescheduled: Notify,
     /// The links that are bad or troubled.
-    trouble: watch::Sender<Vec<(Node, State)>>,
+    trouble: watch::Sender<Vec<(LinkEnd, State)>>,
 }
 
 #[derive(Debug)]
 struct Links {
     schedule: Schedule,
-    targets: BTreeMap<Node, (String, Arc<Path>)>,
+    targets: BTreeMap<LinkEnd, (String, Arc<Path>)>,
 }
 
 impl Prober {
@@ -101,7 +101,7 @@ impl Prober {
     }
 
     /// Probes a peer at once and often, because IO waits for it.
-    pub fn suspect(&self, peer: Node) {
+    pub fn suspect(&self, peer: LinkEnd) {
         self.links().schedule.suspect(self.now(), peer);
         self.0.rescheduled.notify_one();
     }
@@ -117,7 +117,7 @@ impl Prober {
     }
 
     /// Returns the links that are bad or have just lost a probe. The leader should hear of each change at once.
-    pub fn trouble(&self) -> watch::Receiver<Vec<(Node, State)>> {
+    pub fn trouble(&self) -> watch::Receiver<Vec<(LinkEnd, State)>> {
         self.0.trouble.subscribe()
     }
 
@@ -134,7 +134,7 @@ impl Prober {
             let (due, next) = self.take_due();
             for (probe, path) in due.into_iter().take(MAX_IN_FLIGHT - in_flight.len()) {
                 // Only a data port expects large probes.
-                let is_large = probe.is_large && matches!(probe.peer, Node::Server(_));
+                let is_large = probe.is_large && matches!(probe.peer, LinkEnd::Server(_));
                 in_flight.push(async move { (probe, path.measure_link(&self.0.networks, is_large).await) });
             }
             tokio::select! {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_links::{Candidate, Node};
+use pflex_links::{Candidate, LinkEnd};
 use pflex_proto::ids::{PoolId, SdsId};
 
 use super::{Prober, Target};
@@ -17,7 +17,7 @@ use crate::map::{ClusterMap, Watcher};
 const UPDATE_GAP: Duration = Duration::from_millis(250);
 
 /// Runs the prober of the server or client `own`, with the targets in the newest map, until the future is dropped.
-pub async fn follow_map(prober: Prober, own: Node, mut watcher: Watcher) {
+pub async fn follow_map(prober: Prober, own: LinkEnd, mut watcher: Watcher) {
     let update = async {
         let mut before: Option<(Arc<ClusterMap>, BTreeSet<PoolId>)> = None;
         loop {
@@ -26,7 +26,8 @@ pub async fn follow_map(prober: Prober, own: Node, mut watcher: Watcher) {
                 let has_same_devices =
                     |old: &ClusterMap| old.sds.is_same(&map.sds) && old.devices.is_same(&map.devices);
                 let same = before.take().filter(|(old, _)| has_same_devices(old)).map(|(_, pools)| pools);
-                let pools = same.clone().filter(|_| matches!(own, Node::Server(_))).unwrap_or_else(|| pools(&map, own));
+                let pools =
+                    same.clone().filter(|_| matches!(own, LinkEnd::Server(_))).unwrap_or_else(|| pools(&map, own));
                 if same.as_ref() != Some(&pools) {
                     prober.set_targets(targets(&map, own, &pools));
                 }
@@ -44,20 +45,20 @@ pub async fn follow_map(prober: Prober, own: Node, mut watcher: Watcher) {
     }
 }
 
-fn pools(map: &ClusterMap, own: Node) -> BTreeSet<PoolId> {
+fn pools(map: &ClusterMap, own: LinkEnd) -> BTreeSet<PoolId> {
     match own {
-        Node::Server(id) => map.devices.values().filter(|it| it.sds == id).filter_map(|it| it.pool).collect(),
-        Node::Client(id) => {
+        LinkEnd::Server(id) => map.devices.values().filter(|it| it.sds == id).filter_map(|it| it.pool).collect(),
+        LinkEnd::Client(id) => {
             // A gateway does the IO of its NVMe hosts.
             let is_served = |role: pflex_proto::pb::NvmeRole| role.is_host && role.gateway_id == id.get();
             let hosts = map.sdcs.values().filter(|sdc| sdc.nvme.is_some_and(is_served)).map(|sdc| sdc.id);
             hosts.chain([id]).flat_map(|sdc| map.volumes.mapped_to(sdc)).map(|volume| volume.pool).collect()
         }
-        Node::Mdm(_) => BTreeSet::new(),
+        LinkEnd::Mdm(_) => BTreeSet::new(),
     }
 }
 
-fn targets(map: &ClusterMap, own: Node, pools: &BTreeSet<PoolId>) -> Vec<Target> {
+fn targets(map: &ClusterMap, own: LinkEnd, pools: &BTreeSet<PoolId>) -> Vec<Target> {
     // A restart of a server gives its devices new incarnations.
     let mut lives: BTreeMap<SdsId, DefaultHasher> = BTreeMap::new();
     for device in map.devices.values().filter(|device| device.pool.is_some_and(|pool| pools.contains(&pool))) {
@@ -65,7 +66,7 @@ fn targets(map: &ClusterMap, own: Node, pools: &BTreeSet<PoolId>) -> Vec<Target>
     }
     let target = |(id, life): (SdsId, DefaultHasher)| {
         let server = map.sds.get(&id)?;
-        let peer = Node::Server(id);
+        let peer = LinkEnd::Server(id);
         let address = server.data.clone()?;
         let candidate = Candidate { peer, life: life.finish(), is_down: !server.alive, is_local: address.is_local() };
         (peer != own).then(|| Target { candidate, name: server.name.clone(), address })

@@ -25,13 +25,13 @@ pub(super) fn findings(seen: &Observations<'_>) -> Vec<Finding> {
         let stalled = server.volumes.iter().filter_map(|id| Some(Noun::Volume.named(&state.volume(*id)?.name)));
         found.push(Finding { related: stalled.collect(), ..finding.with_age(seen.since(server.since)) });
     }
-    for node in state.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
+    for daemon in state.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mgmt) {
         // Only a notice, because no IO and no change depends on a console.
-        if let Some(health) = state.health_of(node.component).filter(|health| health.status != Status::Active) {
+        if let Some(health) = state.health_of(daemon.component).filter(|health| health.status != Status::Active) {
             let cause = format!("{}, so it may send no alerts", health.status.label());
-            let finding = Finding::notice(Code::ConsoleDown, Noun::Mgmt.named(&node.name), cause);
-            let remedy = format!("start it, or run `pflex mgmt remove {}`", node.name);
-            found.push(dated(seen, node.component, finding.with_remedy(remedy)));
+            let finding = Finding::notice(Code::ConsoleDown, Noun::Mgmt.named(&daemon.name), cause);
+            let remedy = format!("start it, or run `pflex mgmt remove {}`", daemon.name);
+            found.push(dated(seen, daemon.component, finding.with_remedy(remedy)));
         }
     }
     found

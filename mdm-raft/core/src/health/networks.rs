@@ -11,10 +11,10 @@ use crate::state::State;
 const MAX_SHARED_ADDRESSES: usize = 8;
 
 pub(super) fn findings(state: &State) -> Vec<Finding> {
-    if state.hosts().with_networks().next().is_none() {
+    if state.nodes().with_networks().next().is_none() {
         return Vec::new();
     }
-    let daemons = state.hosts().servers_and_mdms().filter_map(|(component, registration)| {
+    let daemons = state.nodes().servers_and_mdms().filter_map(|(component, registration)| {
         Some((state.component_label(component)?, HostAddresses::parse(&registration.networks).ok()?))
     });
     compare(&Vec::from_iter(daemons))

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_links::{Evidence, Layout, Node, PgShape, Plan};
+use pflex_links::{Evidence, Layout, LinkEnd, PgShape, Plan};
 use pflex_proto::ids::{DeviceId, SdcId, SdsId};
 
 use crate::state::{State, model::Pg};
@@ -12,7 +12,7 @@ use crate::state::{State, model::Pg};
 #[derive(Debug, Default)]
 pub struct Running {
     /// The clients and the servers, whether or not they are marked down.
-    pub processes: BTreeSet<Node>,
+    pub processes: BTreeSet<LinkEnd>,
     /// The devices that would return to service with their server, which is marked down.
     pub withheld_devices: BTreeSet<DeviceId>,
 }
@@ -24,7 +24,7 @@ pub fn plan(state: &State, mut evidence: Evidence, running: &Running, before: &P
 }
 
 fn layout(state: &State, running: &Running) -> Layout {
-    let servers = state.all_sds().filter(|sds| running.processes.contains(&Node::Server(sds.id)));
+    let servers = state.all_sds().filter(|sds| running.processes.contains(&LinkEnd::Server(sds.id)));
     let mut layout = Layout { servers: servers.map(|sds| (sds.id, sds.fault_set)).collect(), ..Layout::default() };
     let devices = state.all_devices().filter(|device| device.alive || running.withheld_devices.contains(&device.id));
     let servers = devices.filter(|it| layout.servers.contains_key(&it.sds)).map(|it| (it.id, it.sds)).collect();
@@ -34,7 +34,7 @@ fn layout(state: &State, running: &Running) -> Layout {
     for sdc in state.all_sdcs() {
         let claim = sdc.nvme_host.as_ref().and_then(|host| host.claim.as_ref());
         let client = claim.map_or(sdc.id, |claim| SdcId(claim.gateway_id));
-        if running.processes.contains(&Node::Client(client)) {
+        if running.processes.contains(&LinkEnd::Client(client)) {
             for volume in state.mappings_to(sdc.id).filter_map(|mapping| state.volume(mapping.volume)) {
                 layout.clients.entry(client).or_default().insert(volume.pool);
             }

@@ -53,7 +53,7 @@ pub struct Quorum {
 #[derive(Clone, Debug)]
 pub struct Member {
     pub id: MdmId,
-    pub node: MdmNode,
+    pub node: MemberRecord,
     pub role: MemberRole,
     pub state: MemberState,
     pub lag: u64,
@@ -106,7 +106,7 @@ impl MemberState {
 
 impl Member {
     /// Returns a member of which nothing else is known.
-    pub fn new(id: MdmId, node: MdmNode, role: MemberRole, state: MemberState) -> Self {
+    pub fn new(id: MdmId, node: MemberRecord, role: MemberRole, state: MemberState) -> Self {
         Self {
             id,
             node,
@@ -160,7 +160,7 @@ impl Quorum {
 
 /// How a member of the group is reached, and which store it must have. Part of the replicated membership.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MdmNode {
+pub struct MemberRecord {
     /// Where the MDM's Raft peer service listens, `host:port`.
     pub raft_address: String,
     /// Where the MDM's client API listens, `host:port`.
@@ -188,7 +188,7 @@ impl Quorum {
     /// Returns the view of MDM 1 as the leader. Members that are not up have been so for a minute.
     pub fn sample(voters: &[MemberState], spares: &[MemberState]) -> Self {
         let member = |(id, &state): (u64, &MemberState)| {
-            let node = MdmNode { api_address: format!("10.0.0.{id}:8001"), ..MdmNode::default() };
+            let node = MemberRecord { api_address: format!("10.0.0.{id}:8001"), ..MemberRecord::default() };
             let role = if id <= voters.len() as u64 { MemberRole::Voter } else { MemberRole::Spare };
             let down_for = Duration::from_secs(if state == MemberState::Up { 0 } else { 60 });
             Member { down_for, ..Member::new(MdmId(id), node, role, state) }

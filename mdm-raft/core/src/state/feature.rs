@@ -123,7 +123,7 @@ features! {
         owns: Properties in properties;
         updates: Domain, FaultSet, Pool, Sdc, Sds;
         shares: ConfigRow;
-        calls: audit_mut: Audit, auth_mut: Auth, hosts_mut: Hosts, recovery_mut: Recovery, snapshots_mut: Snapshots,
+        calls: audit_mut: Audit, auth_mut: Auth, nodes_mut: Nodes, recovery_mut: Recovery, snapshots_mut: Snapshots,
             topology_mut: Topology, volumes_mut: Volumes;
     }
     /// What the consoles share about alerts.
@@ -164,7 +164,7 @@ features! {
         calls: pgs_mut: Pgs, verification_mut: Verification;
     }
     /// The hosts that daemons run on, which the API calls nodes.
-    Hosts: hosts, hosts_mut {
+    Nodes: nodes, nodes_mut {
         updates: Sds;
         shares: ConfigRow;
         calls: pgs_mut: Pgs, rebuild_mut: Rebuild, topology_mut: Topology;
@@ -224,7 +224,7 @@ features! {
     /// Domains, pools, servers, devices and clients.
     Topology: topology, topology_mut {
         owns: Domain in domains, Pool in pools, FaultSet in fault_sets, Sds in sds, Device in devices, Sdc in sdcs,
-            Node in nodes, NodeMetadata in metadata, HistoryRow in history;
+            ControlDaemon in control_daemons, NodeMetadata in metadata, HistoryRow in history;
         updates: Pg;
         calls: erasure_mut: Erasure, health_mut: Health, pgs_mut: Pgs, rebuild_mut: Rebuild, recovery_mut: Recovery,
             volumes_mut: Volumes;

@@ -23,7 +23,7 @@ pub const MAX_GATEWAYS: usize = 64;
 /// Claims of one NVMe host. The count has 24 bits in the ids of writes.
 pub const MAX_CLAIMS: u32 = (1 << 24) - 2;
 /// Maximum number of registered MDMs and web consoles.
-pub const MAX_NODES: usize = 1_024;
+pub const MAX_CONTROL_DAEMONS: usize = 1_024;
 /// MDM ids ever used; each replaced MDM adds one.
 pub const MAX_MDM_IDS: usize = 4_096;
 /// Maximum number of volumes.

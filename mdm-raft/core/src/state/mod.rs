@@ -16,12 +16,12 @@ mod capacity;
 mod check;
 pub(crate) mod erasure;
 pub mod feature;
-mod hosts;
 pub mod limits;
 mod map_events;
 mod min_in_sync;
 pub mod model;
 mod name_index;
+mod nodes;
 mod nvme;
 mod object_lookup;
 mod pg_activation;
@@ -57,8 +57,8 @@ pub use capacity::{
     Allocation, CodedReports, DeviceReports, DeviceSpace, DoesNotFit, Operation, PoolHeadroom, PoolSpace, VolumeUsage,
 };
 pub(crate) use erasure::{describe_fault_domains, describe_survival};
-pub use hosts::{Daemon, Host, remote_host};
 pub use map_events::{MapChange, MapEvent, ObjectRef};
+pub use nodes::{Daemon, Node, remote_host};
 pub use projects::{ProjectUsage, Scope};
 pub use query::{PgState, PoolUsage};
 pub use rebuild::{
@@ -75,10 +75,10 @@ pub use why::{Cause, Explanation};
 
 use self::{
     model::{
-        Barrier, CaKey, CatalogPart, Cluster, ClusterMetrics, Counters, Device, Domain, Event, EvictionHold, FaultSet,
-        Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, Mapping, MdmStores, Node, NodeMetadata, Pg,
-        PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc, Sds, SecretRow, Session,
-        Settings, StoredOutcome, TokenChain, TrustedCa, Volume, VolumeTree,
+        Barrier, CaKey, CatalogPart, Cluster, ClusterMetrics, ControlDaemon, Counters, Device, Domain, Event,
+        EvictionHold, FaultSet, Health, HeartbeatLog, HistoryRow, IoToken, Job, JoinToken, Mapping, MdmStores,
+        NodeMetadata, Pg, PgReports, Policy, Pool, Position, Properties, RejectedTokens, ReportedTree, Sdc, Sds,
+        SecretRow, Session, Settings, StoredOutcome, TokenChain, TrustedCa, Volume, VolumeTree,
     },
     name_index::NameIndex,
     pool_totals::PoolTotals,
@@ -132,7 +132,7 @@ pub struct State {
     sds: Tracked<Sds>,
     devices: Tracked<Device>,
     sdcs: Tracked<Sdc>,
-    nodes: Tracked<Node>,
+    control_daemons: Tracked<ControlDaemon>,
     history: Tracked<HistoryRow>,
     metadata: Tracked<NodeMetadata>,
     health: Tracked<Health>,
@@ -173,8 +173,8 @@ pub struct State {
 macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
-            sdcs nodes history metadata health heartbeats metrics pgs volumes trees barriers policies reported_trees
-            catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
+            sdcs control_daemons history metadata health heartbeats metrics pgs volumes trees barriers policies
+            reported_trees catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
             authority_keys join_tokens backups peers replications host_secrets shared_alerts projects
             differences);
     }};

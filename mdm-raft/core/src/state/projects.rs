@@ -50,7 +50,9 @@ impl Scope {
     pub fn sees_entity(&self, state: &State, entity: Entity) -> bool {
         match entity.kind {
             EntityKind::Domain => true,
-            EntityKind::Pool => u32::try_from(entity.id).is_ok_and(|id| state.projects().may_use(self.project(), PoolId(id))),
+            EntityKind::Pool => {
+                u32::try_from(entity.id).is_ok_and(|id| state.projects().may_use(self.project(), PoolId(id)))
+            }
             _ => self.sees(state.projects().owner_of(entity)),
         }
     }

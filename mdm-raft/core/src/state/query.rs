@@ -11,8 +11,8 @@ use super::{
     State,
     limits::OVERCOMMIT_RATIO,
     model::{
-        ClusterMetrics, Component, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind, Mapping, Node,
-        NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, Status, TokenChain, Volume,
+        ClusterMetrics, Component, ControlDaemon, Device, Domain, Event, FaultSet, Health, HeartbeatLog, IoToken, Kind,
+        Mapping, NodeMetadata, Pg, Pool, Registration, RejectedTokens, Sdc, Sds, Secret, Status, TokenChain, Volume,
     },
     tag::Tag,
 };
@@ -67,7 +67,7 @@ pub struct RowCounts {
     pub sds: usize,
     pub devices: usize,
     pub sdcs: usize,
-    pub nodes: usize,
+    pub control_daemons: usize,
     pub volumes: usize,
     pub sessions: usize,
     pub tokens: usize,
@@ -113,7 +113,7 @@ impl State {
             sds: self.sds.len(),
             devices: self.devices.len(),
             sdcs: self.sdcs.len(),
-            nodes: self.nodes.len(),
+            control_daemons: self.control_daemons.len(),
             volumes: self.volumes.len(),
             sessions: self.sessions.len(),
             tokens: self.tokens.len(),
@@ -126,7 +126,7 @@ impl State {
         match component.kind {
             Kind::Sds => self.sds.contains(component.id.into()),
             Kind::Sdc => self.sdcs.contains(component.id.into()),
-            Kind::Mdm | Kind::Mgmt => self.nodes.contains(component),
+            Kind::Mdm | Kind::Mgmt => self.control_daemons.contains(component),
         }
     }
 
@@ -170,8 +170,8 @@ impl State {
     }
 
     /// Registered MDMs and consoles.
-    pub fn all_nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
-        self.nodes.values()
+    pub fn control_daemons(&self) -> impl ExactSizeIterator<Item = &ControlDaemon> {
+        self.control_daemons.values()
     }
 
     /// Returns the host information from the component's last registration.
@@ -184,7 +184,7 @@ impl State {
         let registration = match component.kind {
             Kind::Sds => self.sds(component.id.into())?.registration.as_ref(),
             Kind::Sdc => self.sdc(component.id.into())?.registration.as_ref(),
-            Kind::Mdm | Kind::Mgmt => self.nodes.get(component).map(|node| &node.registration),
+            Kind::Mdm | Kind::Mgmt => self.control_daemons.get(component).map(|daemon| &daemon.registration),
         };
         registration.map(|registration| registration.process)
     }
@@ -194,7 +194,7 @@ impl State {
         let name = match component.kind {
             Kind::Sds => &self.sds(component.id.into())?.name,
             Kind::Sdc => &self.sdc(component.id.into())?.name,
-            Kind::Mdm | Kind::Mgmt => &self.nodes.get(component)?.name,
+            Kind::Mdm | Kind::Mgmt => &self.control_daemons.get(component)?.name,
         };
         Some(Noun::from(component.kind).named(name))
     }
@@ -211,7 +211,7 @@ impl State {
             Kind::Sdc => self.sdc_by_name(name)?.id.get(),
             Kind::Mdm | Kind::Mgmt => {
                 return self
-                    .all_nodes()
+                    .control_daemons()
                     .map(|n| (n.component, &n.name))
                     .find(|(c, n)| c.kind == kind && *n == name)
                     .map(|(component, _)| component);

@@ -7,7 +7,7 @@ use pflex_proto::ids::{PgId, PoolId, VtreeId};
 use super::{
     Tag, feature,
     limits::MAX_DIFFERENCES,
-    model::{Difference, Kind, Node, Pg, Volume},
+    model::{ControlDaemon, Difference, Kind, Pg, Volume},
 };
 
 /// Why a PG must keep the replicas that it has.
@@ -37,8 +37,8 @@ impl Pg {
 }
 
 impl feature::Verification {
-    /// Returns why a PG must keep its replicas. Commands use this, so it is `None` before content checks begin: an older
-    /// MDM would decide otherwise. Until then the leader proposes no such command.
+    /// Returns why a PG must keep its replicas. Commands use this, so it is `None` before content checks begin: an
+    /// older MDM would decide otherwise. Until then the leader proposes no such command.
     pub fn unsettled(&self, pg: &Pg) -> Option<Unsettled> {
         if self.differences_in(pg.id).len() > 0 {
             return Some(Unsettled::Differing);
@@ -59,8 +59,10 @@ impl feature::Verification {
 
     /// Returns whether an older MDM or server is known to delay content checks, and with them all moves of replicas.
     pub fn awaits_upgrade(&self) -> bool {
-        let is_old_mdm = |node: &Node| node.component.kind == Kind::Mdm && !self.is_mdm_upgraded(&node.name);
-        !self.has_content_checks() && (self.outdated_servers().next().is_some() || self.all_nodes().any(is_old_mdm))
+        let is_old_mdm =
+            |daemon: &ControlDaemon| daemon.component.kind == Kind::Mdm && !self.is_mdm_upgraded(&daemon.name);
+        !self.has_content_checks()
+            && (self.outdated_servers().next().is_some() || self.control_daemons().any(is_old_mdm))
     }
 
     /// Returns the differences after a chunk of a tree, in the order of trees and offsets.

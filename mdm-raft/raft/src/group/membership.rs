@@ -17,7 +17,7 @@ use pflex_proto::ids::MdmId;
 
 use super::{Group, LeaderInfo};
 use crate::{
-    openraft_types::{LogId, MdmNode, TypeConfig},
+    openraft_types::{LogId, MemberRecord, TypeConfig},
     watch::pick,
 };
 
@@ -92,7 +92,7 @@ pub struct GroupStatus {
     /// The MDMs that vote in Raft; two sets, old and new, during a membership change (joint consensus).
     pub voters: Vec<BTreeSet<MdmId>>,
     /// All MDMs in the Raft membership, voting or not.
-    pub members: BTreeMap<MdmId, MdmNode>,
+    pub members: BTreeMap<MdmId, MemberRecord>,
     /// On the leader: the last Raft log entry replicated to each MDM.
     pub matched: BTreeMap<MdmId, Option<LogId>>,
     /// The fatal error, if Raft has stopped.
@@ -104,7 +104,7 @@ impl Group {
     ///
     /// # Errors
     /// When the group has members already, or this one is not among them.
-    pub async fn bootstrap(&self, members: BTreeMap<MdmId, MdmNode>) -> Result<(), MembershipError> {
+    pub async fn bootstrap(&self, members: BTreeMap<MdmId, MemberRecord>) -> Result<(), MembershipError> {
         let result = within(CHANGE_TIMEOUT, self.0.raft.initialize(members)).await?;
         result.map_err(|error| match error {
             RaftError::APIError(refused) => MembershipError::Refused { reason: refused.to_string() },
@@ -121,7 +121,7 @@ impl Group {
     }
 
     /// Returns the membership's entry for `id`, or `None` if `id` is not a member here or Raft has stopped.
-    pub async fn member(&self, id: MdmId) -> Option<MdmNode> {
+    pub async fn member(&self, id: MdmId) -> Option<MemberRecord> {
         let known = self
             .0
             .raft
@@ -137,7 +137,7 @@ impl Group {
     pub async fn add_learner(
         &self,
         id: MdmId,
-        node: MdmNode,
+        node: MemberRecord,
         catch_up: Option<Duration>,
     ) -> Result<(), MembershipError> {
         let added = self.0.raft.add_learner(id, node, catch_up.is_some());
@@ -174,7 +174,7 @@ impl Group {
     ///
     /// # Errors
     /// See [`MembershipError`].
-    pub async fn move_member(&self, id: MdmId, node: MdmNode) -> Result<(), MembershipError> {
+    pub async fn move_member(&self, id: MdmId, node: MemberRecord) -> Result<(), MembershipError> {
         let change = ChangeMembers::SetNodes([(id, node)].into());
         let changed = within(CHANGE_TIMEOUT, self.0.raft.change_membership(change, true)).await?;
         changed.map(drop).map_err(|error| self.membership_error(error))

@@ -62,7 +62,7 @@ use super::{
         link_probes::LinkProbes, quorum_contact::QuorumContact, removal::RemovalNotice, succession::Succession,
         vote_guard::RollbackCheck,
     },
-    openraft_types::{MdmNode, TypeConfig, log_id},
+    openraft_types::{MemberRecord, TypeConfig, log_id},
     restore::{self, InitialPosition},
     snapshot::SnapshotStore,
     state_store::{SharedState, StateStore},
@@ -145,7 +145,7 @@ impl Group {
     pub fn restore_store(
         dir: &Path,
         identity: StoreIdentity,
-        node: MdmNode,
+        node: MemberRecord,
         restored: &RestoredState,
     ) -> Result<(), StoreError> {
         startup::refuse_existing(dir)?;
@@ -157,7 +157,7 @@ impl Group {
     }
 
     /// Like [`restore_store`](Self::restore_store), for a store that replaces this member's at its next start. Blocks.
-    pub fn prepare_next_store(&self, node: MdmNode, restored: &RestoredState) -> Result<(), StoreError> {
+    pub fn prepare_next_store(&self, node: MemberRecord, restored: &RestoredState) -> Result<(), StoreError> {
         let identity = StoreIdentity { store: node.store, ..self.identity() };
         store_swap::prepare(&self.0.dir, |dir| Self::restore_store(dir, identity, node, restored))
     }

@@ -113,7 +113,7 @@ impl Group {
         drop(timers);
         let log_time = self.log_time();
         let (_, stabilities) = self.read_stale(|state| {
-            members.iter_mut().for_each(|member| state.hosts().locate(member));
+            members.iter_mut().for_each(|member| state.nodes().locate(member));
             Stability::of(state, &members, log_time, wall_ms())
         });
         members.iter_mut().zip(stabilities).for_each(|(member, stability)| member.stability = stability);

@@ -226,7 +226,7 @@ mod tests {
     use super::*;
     use crate::{
         network::{PeerFactory, removal::RemovalNotice},
-        openraft_types::{LeaderId, MdmNode, Vote, log_id},
+        openraft_types::{LeaderId, MemberRecord, Vote, log_id},
         pb::raft_peer_server::{RaftPeer, RaftPeerServer},
         tests::harness::{entry, identity},
     };
@@ -328,7 +328,7 @@ mod tests {
         )));
         let mut factory =
             PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
-        factory.new_client(MdmId(2), &MdmNode { raft_address, ..MdmNode::default() }).await
+        factory.new_client(MdmId(2), &MemberRecord { raft_address, ..MemberRecord::default() }).await
     }
 
     fn option() -> RPCOption {
@@ -379,7 +379,7 @@ mod tests {
     async fn the_deadline_of_heartbeats_does_not_grow() {
         let mut factory =
             PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
-        let peer = factory.new_heartbeat_client(MdmId(2), &MdmNode::default()).await;
+        let peer = factory.new_heartbeat_client(MdmId(2), &MemberRecord::default()).await;
         let base = option().hard_ttl();
         drop(peer.timed_out(RPCTypes::AppendEntries, base));
         assert_eq!(peer.deadline_growth().apply(base), base);
@@ -420,7 +420,7 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
         let mut factory =
             PeerFactory::new(identity(1), FaultInjector::default(), RemovalNotice::default(), &TlsContext::plaintext());
-        let node = MdmNode { raft_address: free, ..MdmNode::default() };
+        let node = MemberRecord { raft_address: free, ..MemberRecord::default() };
         let mut peer = factory.new_client(MdmId(2), &node).await;
         let (taken, was_taken) = oneshot::channel();
         let input = Box::pin(stream::once(async move {

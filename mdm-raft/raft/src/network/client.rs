@@ -35,7 +35,7 @@ use super::{
     succession::Succession,
 };
 use crate::{
-    openraft_types::{MdmNode, TypeConfig, Vote},
+    openraft_types::{MemberRecord, TypeConfig, Vote},
     pb::{self, raft_peer_client::RaftPeerClient},
     record_codec,
     snapshot::SnapshotHandle,
@@ -97,7 +97,7 @@ impl PeerFactory {
         Self { succession, ..self }
     }
 
-    fn peer(&mut self, target: MdmId, node: &MdmNode, purpose: Purpose) -> Peer {
+    fn peer(&mut self, target: MdmId, node: &MemberRecord, purpose: Purpose) -> Peer {
         let ends = pb::Ends {
             cluster: self.identity.cluster.as_bytes().to_vec(),
             from: self.identity.node.get(),
@@ -160,15 +160,15 @@ impl PeerFactory {
 impl RaftNetworkFactory<TypeConfig> for PeerFactory {
     type Network = Peer;
 
-    async fn new_client(&mut self, target: MdmId, node: &MdmNode) -> Peer {
+    async fn new_client(&mut self, target: MdmId, node: &MemberRecord) -> Peer {
         self.peer(target, node, Purpose::Replication)
     }
 
-    async fn new_heartbeat_client(&mut self, target: MdmId, node: &MdmNode) -> Peer {
+    async fn new_heartbeat_client(&mut self, target: MdmId, node: &MemberRecord) -> Peer {
         self.peer(target, node, Purpose::Heartbeat)
     }
 
-    async fn new_snapshot_client(&mut self, target: MdmId, node: &MdmNode) -> Peer {
+    async fn new_snapshot_client(&mut self, target: MdmId, node: &MemberRecord) -> Peer {
         self.peer(target, node, Purpose::Snapshot)
     }
 }

@@ -18,7 +18,7 @@ use tokio::net::TcpSocket;
 use uuid::Uuid;
 
 use crate::{
-    FatalHook, FaultInjector, GroupConfig, MdmNode, RaftGroup, StoreIdentity,
+    FatalHook, FaultInjector, GroupConfig, MemberRecord, RaftGroup, StoreIdentity,
     log_store::LogStore,
     openraft_types::{Entry, Proposal, TypeConfig, log_id},
 };
@@ -137,8 +137,8 @@ impl Member {
         self.group.as_ref().expect("runs")
     }
 
-    pub(super) fn node(&self) -> MdmNode {
-        MdmNode {
+    pub(super) fn node(&self) -> MemberRecord {
+        MemberRecord {
             raft_address: self.address.to_string(),
             api_address: format!("api-of-{}", self.identity.node),
             store: self.identity.store,

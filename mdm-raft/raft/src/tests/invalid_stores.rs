@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::harness::{CLUSTER, append, domain, entry, has_domain, identity, no_failure};
-use crate::{GroupConfig, MdmNode, RaftGroup, log_store::LogStore};
+use crate::{GroupConfig, MemberRecord, RaftGroup, log_store::LogStore};
 
 const ADVICE: &str = "cluster replace-node";
 
@@ -33,7 +33,7 @@ pub(super) async fn store() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     RaftGroup::create_store(dir.path(), identity(1)).unwrap();
     let group = RaftGroup::open(dir.path(), config(CLUSTER, 1)).await.unwrap();
-    let node = MdmNode {
+    let node = MemberRecord {
         raft_address: group.raft_address().to_string(),
         api_address: "127.0.0.1:1".into(),
         store: identity(1).store,

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use pflex_proto::ids::MdmId;
 
 use super::harness::{CLUSTER, Cluster, domain, until};
-use crate::{MdmNode, OfflineStore, StoreError};
+use crate::{MemberRecord, OfflineStore, StoreError};
 
 /// Gives each Raft member of the test cluster a port on another loopback address.
-fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MdmNode> {
+fn renumber(cluster: &mut Cluster) -> BTreeMap<MdmId, MemberRecord> {
     for member in &mut cluster.0 {
         member.address.set_ip([127, 0, 0, 5].into());
     }
@@ -41,7 +41,7 @@ async fn a_group_whose_members_all_moved_has_a_leader_again() {
         let before = store.members().unwrap();
         assert_ne!(before, moved);
         // The address change ignores a known MDM id with another store uuid, and an unknown id.
-        let other_store = MdmNode { store: Default::default(), ..moved[&MdmId(1)].clone() };
+        let other_store = MemberRecord { store: Default::default(), ..moved[&MdmId(1)].clone() };
         store.readdress(&BTreeMap::from([(MdmId(1), other_store.clone()), (MdmId(9), other_store)])).unwrap();
         assert_eq!(store.members().unwrap(), before);
         store.readdress(&moved).unwrap();

@@ -55,8 +55,8 @@ pub(crate) fn components(state: &State, soft_state: &SoftState<'_>) -> Vec<pb::C
     let sds = state.all_sds().map(|sds| sds_component(state, soft_state, sds));
     let sdcs = state.nvme().all_client_daemons().map(|sdc| sdc_component(state, soft_state, sdc));
     let nodes = state
-        .all_nodes()
-        .map(|node| component_row(state, soft_state, node.component, &node.name, Some(&node.registration)));
+        .control_daemons()
+        .map(|daemon| component_row(state, soft_state, daemon.component, &daemon.name, Some(&daemon.registration)));
     nodes.chain(sds).chain(sdcs).collect()
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pflex_common::certificate::ProcessRole;
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_mdm_core::command::{Answer, Body, proto};
 use pflex_proto::{
     ids::{DeviceId, PgId, PgIndex, PoolId, ProcessId, SdsId},
@@ -89,7 +89,7 @@ impl PlacementService {
             return vec![false; request.proposals.len()];
         };
         if !request.links.is_empty() {
-            self.links.record_links(Node::Server(proposer), process, &request.links);
+            self.links.record_links(LinkEnd::Server(proposer), process, &request.links);
         }
         self.mdm.read_local(|state| {
             let (mut arbiter, now) = self.mdm.liveness().links();

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_common::net::Endpoint;
-use pflex_mdm_raft::{MdmNode, OfflineStore, RaftGroup, StoreError};
+use pflex_mdm_raft::{MemberRecord, OfflineStore, RaftGroup, StoreError};
 use pflex_proto::ids::MdmId;
 
 use super::MdmConfig;
@@ -26,9 +26,9 @@ pub struct Readdressed {
     /// The MDM whose old and new addresses an offline address change reports.
     pub id: MdmId,
     /// The MDM's API and Raft addresses before the offline address change.
-    pub before: MdmNode,
+    pub before: MemberRecord,
     /// The MDM's API and Raft addresses after the offline address change.
-    pub after: MdmNode,
+    pub after: MemberRecord,
 }
 
 /// Why an offline change of the MDMs' addresses failed.
@@ -88,7 +88,7 @@ pub fn readdress(config: &MdmConfig, given: &[NewAddress], dry_run: bool) -> Res
 }
 
 /// Applies the configured addresses of this MDM, and of each initial member that still has its original store.
-fn apply_configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) {
+fn apply_configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MemberRecord>) {
     for (id, node) in members {
         match config.initial_members.get(id) {
             Some(listed) if listed.store == node.store => *node = listed.clone(),
@@ -101,7 +101,7 @@ fn apply_configured(config: &MdmConfig, members: &mut BTreeMap<MdmId, MdmNode>) 
     }
 }
 
-fn apply_given(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
+fn apply_given(given: &[NewAddress], members: &mut BTreeMap<MdmId, MemberRecord>) -> Result<(), ReaddressError> {
     for new in given {
         let Some(node) = members.get_mut(&new.id) else {
             let members = members.keys().map(ToString::to_string).collect::<Vec<_>>().join(", ");
@@ -116,7 +116,7 @@ fn apply_given(given: &[NewAddress], members: &mut BTreeMap<MdmId, MdmNode>) -> 
 }
 
 /// Checks that no changed MDM address is a wildcard and that all MDM addresses are unique.
-fn check(before: &BTreeMap<MdmId, MdmNode>, after: &BTreeMap<MdmId, MdmNode>) -> Result<(), ReaddressError> {
+fn check(before: &BTreeMap<MdmId, MemberRecord>, after: &BTreeMap<MdmId, MemberRecord>) -> Result<(), ReaddressError> {
     let mut taken = BTreeSet::new();
     for (id, node) in after {
         for address in [&node.api_address, &node.raft_address] {

@@ -11,7 +11,7 @@ use pflex_common::{
     shutdown::Shutdown,
     telemetry::export_failure,
 };
-use pflex_links::{Candidate, Node, Report};
+use pflex_links::{Candidate, LinkEnd, Report};
 use pflex_mdm_raft::{MemberStatus, RaftGroup, SpaceLevel};
 use pflex_proto::{
     ids::{ClusterId, MdmId, ProcessId},
@@ -150,7 +150,7 @@ async fn follow_members(group: &RaftGroup, links: &Prober) {
 /// A Raft port on the loopback is not probed, because it warns of each connection whose user it cannot find.
 fn target(id: MdmId, raft_address: &str) -> Option<Target> {
     let address = raft_address.parse::<Endpoint>().ok().filter(|address| !address.is_local())?;
-    let candidate = Candidate { peer: Node::Mdm(id), life: 0, is_down: false, is_local: false };
+    let candidate = Candidate { peer: LinkEnd::Mdm(id), life: 0, is_down: false, is_local: false };
     Some(Target { candidate, name: format!("mdm{id}"), address })
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use pflex_common::net::Endpoint;
-use pflex_mdm_raft::{FatalHook, FaultInjector, MdmNode};
+use pflex_mdm_raft::{FatalHook, FaultInjector, MemberRecord};
 use pflex_proto::{
     ids::{ClusterId, MdmId, StoreUuid},
     pb::Addresses,
@@ -117,7 +117,7 @@ pub struct MdmConfig {
     /// The store uuid that the cluster expects from an MDM that joined with a join token.
     pub(super) expected_store: Option<StoreUuid>,
     /// The MDMs that a new cluster starts with; empty for an MDM that joins a running cluster.
-    pub(super) initial_members: BTreeMap<MdmId, MdmNode>,
+    pub(super) initial_members: BTreeMap<MdmId, MemberRecord>,
     pub(super) apis: Vec<Endpoint>,
     pub(super) limits: Limits,
     pub(super) fault_injector: FaultInjector,
@@ -132,7 +132,7 @@ impl TryFrom<MdmConfigFile> for MdmConfig {
         let mut members = BTreeMap::new();
         let mut stores = BTreeSet::new();
         for member in &file.members {
-            let node = MdmNode {
+            let node = MemberRecord {
                 raft_address: member.raft.wildcard_to_loopback().to_string(),
                 api_address: member.api.wildcard_to_loopback().to_string(),
                 store: member.store,

@@ -25,7 +25,7 @@ pub(super) async fn follow(group: &RaftGroup) {
 }
 
 fn learn(group: &RaftGroup) {
-    let (_, entries) = group.read_stale(|state| state.hosts().with_networks().map(|(_, it)| entry(it)).collect());
+    let (_, entries) = group.read_stale(|state| state.nodes().with_networks().map(|(_, it)| entry(it)).collect());
     group.tls().networks().learn(NetworkTable { entries });
 }
 

@@ -19,7 +19,7 @@ use pflex_mdm_core::{
         model::{CaGeneration, TrustedCa},
     },
 };
-use pflex_mdm_raft::{MdmNode, RaftGroup, StoreError, StoreIdentity};
+use pflex_mdm_raft::{MemberRecord, RaftGroup, StoreError, StoreIdentity};
 use pflex_proto::ids::{ClusterGeneration, ClusterId, LogTime, Revision, StoreUuid};
 use ring::rand::{SecureRandom as _, SystemRandom};
 use uuid::Uuid;
@@ -189,7 +189,7 @@ fn make_store(
     let store = config.store.unwrap_or_else(|| StoreUuid(Uuid::new_v4()));
     let identity = StoreIdentity { cluster: config.cluster, node: config.id, store };
     let node =
-        MdmNode { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
+        MemberRecord { raft_address: config.addresses.raft.clone(), api_address: config.addresses.api.clone(), store };
     RaftGroup::restore_store(&config.dir, identity, node, &restored)?;
     Ok(Restored { cluster: config.cluster, generation: restored.generation, backup_revision, store })
 }

@@ -227,12 +227,12 @@ impl Reports {
         recent.flat_map(|(component, it)| it.progress.paths.iter().map(|path| (*component, path.clone()))).collect()
     }
 
-    /// Returns each server with each witness that it cannot reach, by the health reports younger than `max_age`.
-    pub(crate) fn unreached_witnesses(&self, max_age: Duration) -> Vec<[pflex_proto::ids::SdsId; 2]> {
+    /// Returns each server with each attester that it cannot reach, by the health reports younger than `max_age`.
+    pub(crate) fn unreached_attesters(&self, max_age: Duration) -> Vec<[pflex_proto::ids::SdsId; 2]> {
         let table = self.table();
         let now = Instant::now();
         let recent = table.0.iter().filter(|(_, report)| report.silence(now) < max_age);
-        let pairs = recent.flat_map(|(of, it)| it.progress.unreached_witnesses.iter().map(|to| [of.id.into(), *to]));
+        let pairs = recent.flat_map(|(of, it)| it.progress.unreached_attesters.iter().map(|to| [of.id.into(), *to]));
         pairs.collect()
     }
 

@@ -1,6 +1,6 @@
 //! Words for links and their ends, in findings and events.
 
-use pflex_links::{Fault, Node, State as LinkState};
+use pflex_links::{Fault, LinkEnd, State as LinkState};
 use pflex_mdm_core::{
     health::{Noun, Object},
     state::State,
@@ -10,16 +10,16 @@ use pflex_mdm_core::{
 const MAX_NAMED: usize = 4;
 
 /// Returns a process's kind and name, like `sds sds1`, unless it was removed.
-pub(crate) fn label(state: &State, node: Node) -> Option<Object> {
+pub(crate) fn label(state: &State, node: LinkEnd) -> Option<Object> {
     Some(match node {
-        Node::Client(id) => Noun::Sdc.named(&state.sdc(id)?.name),
-        Node::Server(id) => Noun::Sds.named(&state.sds(id)?.name),
-        Node::Mdm(id) => Noun::Mdm.named(format!("mdm{id}")),
+        LinkEnd::Client(id) => Noun::Sdc.named(&state.sdc(id)?.name),
+        LinkEnd::Server(id) => Noun::Sds.named(&state.sds(id)?.name),
+        LinkEnd::Mdm(id) => Noun::Mdm.named(format!("mdm{id}")),
     })
 }
 
 /// Describes a process's links to these peers by the worst of their faults.
-pub(crate) fn describe_peers(state: &State, peers: &[(Node, Fault)]) -> String {
+pub(crate) fn describe_peers(state: &State, peers: &[(LinkEnd, Fault)]) -> String {
     let mut names: Vec<_> =
         peers.iter().filter_map(|(peer, _)| label(state, *peer)).map(String::from).take(MAX_NAMED).collect();
     names.extend((peers.len() > MAX_NAMED).then(|| format!("{} more", peers.len() - MAX_NAMED)));

@@ -20,7 +20,7 @@ pub(crate) struct ProgressReport {
     /// What a server reports about its devices.
     pub(crate) problems: Option<pb::DeviceProblems>,
     /// The active servers that a server could not ask for an attestation.
-    pub(crate) unreached_witnesses: Vec<pflex_proto::ids::SdsId>,
+    pub(crate) unreached_attesters: Vec<pflex_proto::ids::SdsId>,
     /// The network paths that the process avoids.
     pub(crate) paths: Vec<pb::PathReport>,
 }

@@ -8,7 +8,7 @@ use std::{
 
 use futures::future::join_all;
 use pflex_common::{net::Endpoint, networks::Networks};
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_mdm_core::state::State;
 use pflex_mdm_raft::RaftGroup;
 use pflex_proto::ids::SdsId;
@@ -32,8 +32,8 @@ pub(super) async fn watch(group: &RaftGroup, liveness: &Liveness) {
     }
 }
 
-/// Waits for a heartbeat, unless one has arrived `within` that time, and returns whether the leader may reconfigure PGs.
-/// A configuration that reaches only the clients would block their IO for the whole grace.
+/// Waits for a heartbeat, unless one has arrived `within` that time, and returns whether the leader may reconfigure
+/// PGs. A configuration that reaches only the clients would block their IO for the whole grace.
 pub(super) async fn may_reconfigure(group: &RaftGroup, liveness: &Liveness, within: Duration) -> bool {
     let mut heartbeats = liveness.subscribe_heartbeats();
     let has_servers = || group.read_stale(|state| state.auth().grace_s() > 0 && state.live_sds().next().is_some()).1;
@@ -57,7 +57,7 @@ async fn observe(group: &RaftGroup, liveness: &Liveness) -> Observation {
     let mut probed = BTreeSet::new();
     let mut reached = BTreeSet::new();
     for (from, link) in arbiter.table.links(now) {
-        if let (Node::Client(_), Node::Server(server)) = (from, link.peer)
+        if let (LinkEnd::Client(_), LinkEnd::Server(server)) = (from, link.peer)
             && link.probes > 0
             && servers.contains_key(&server)
         {

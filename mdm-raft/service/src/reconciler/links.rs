@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_links::{Evidence, Node, Plan, better_leader};
+use pflex_links::{Evidence, LinkEnd, Plan, better_leader};
 use pflex_mdm_core::{
     command::Body,
     planner::{links, voters::successor_of_witness},
@@ -44,7 +44,9 @@ impl<'a> LinkReconciler<'a> {
         let running = peers.filter(|(_, silence)| silence.is_some_and(|it| it < MAX_MDM_SILENCE)).map(|(id, _)| id);
         let evidence = {
             let (mut arbiter, now) = self.liveness.links();
-            running.chain([self.group.identity().node]).for_each(|id| arbiter.table.record_contact(now, Node::Mdm(id)));
+            running
+                .chain([self.group.identity().node])
+                .for_each(|id| arbiter.table.record_contact(now, LinkEnd::Mdm(id)));
             arbiter.refresh(now, max_hold, has_refusals)
         };
         if self.paced_at.elapsed() >= TRANSFER_GAP {
@@ -65,8 +67,8 @@ impl<'a> LinkReconciler<'a> {
         let withheld_devices = down.flat_map(|sds| self.liveness.working_devices(&state.settings(), sds.id)).collect();
         let (running, before) = {
             let (arbiter, now) = self.liveness.links();
-            let servers = state.all_sds().map(|sds| Node::Server(sds.id));
-            let all = servers.chain(state.all_sdcs().map(|sdc| Node::Client(sdc.id)));
+            let servers = state.all_sds().map(|sds| LinkEnd::Server(sds.id));
+            let all = servers.chain(state.all_sdcs().map(|sdc| LinkEnd::Client(sdc.id)));
             let processes = all.filter(|node| arbiter.table.is_present(now, *node)).collect();
             (links::Running { processes, withheld_devices }, arbiter.plan().clone())
         };
@@ -79,17 +81,17 @@ impl<'a> LinkReconciler<'a> {
     }
 
     fn verdicts(&self, state: &State, plan: &Plan) -> Vec<LivenessVerdict> {
-        let mut faults: BTreeMap<Node, Vec<_>> = BTreeMap::new();
+        let mut faults: BTreeMap<LinkEnd, Vec<_>> = BTreeMap::new();
         let (arbiter, now) = self.liveness.links();
         for ((a, b), fault) in
-            arbiter.table.faults(now).filter(|(it, _)| matches!(it, (Node::Server(_), Node::Server(_))))
+            arbiter.table.faults(now).filter(|(it, _)| matches!(it, (LinkEnd::Server(_), LinkEnd::Server(_))))
         {
             faults.entry(a).or_default().push((b, fault));
             faults.entry(b).or_default().push((a, fault));
         }
         let verdict = |id: &SdsId| {
             let process = state.sds(*id).filter(|sds| sds.alive)?.registration.as_ref()?.process;
-            let why = format!("it is cut off: {}", describe_peers(state, faults.get(&Node::Server(*id))?));
+            let why = format!("it is cut off: {}", describe_peers(state, faults.get(&LinkEnd::Server(*id))?));
             Some(LivenessVerdict::Down { sds: *id, process, proven: false, why })
         };
         plan.down.iter().filter_map(verdict).collect()
@@ -101,7 +103,7 @@ impl<'a> LinkReconciler<'a> {
         let (better, of_witness) = {
             let (mut arbiter, now) = self.liveness.links();
             arbiter.table.prune(now);
-            let is_bad = |a, b| arbiter.table.fault(now, Node::Mdm(a), Node::Mdm(b)).is_some();
+            let is_bad = |a, b| arbiter.table.fault(now, LinkEnd::Mdm(a), LinkEnd::Mdm(b)).is_some();
             (better_leader(quorum.viewer, &voters, is_bad), successor_of_witness(&quorum, is_bad))
         };
         if let Some(successor) = better {

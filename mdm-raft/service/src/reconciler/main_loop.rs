@@ -218,7 +218,10 @@ impl Reconciler {
         let members: Vec<String> = self.group.status().members.keys().map(|id| format!("mdm{id}")).collect();
         self.read(|state, _| {
             let is_new = |name: &String| {
-                let release = state.all_nodes().find(|node| node.name == *name).map(|node| &node.registration.version);
+                let release = state
+                    .control_daemons()
+                    .find(|daemon| daemon.name == *name)
+                    .map(|daemon| &daemon.registration.version);
                 release.is_some_and(|it| command_version_of(it).is_none_or(|it| it >= FORMER_HOLDERS_VERSION))
             };
             !state.erasure().remembers_holders() && members.iter().all(is_new)

@@ -68,7 +68,7 @@ fn registered(state: &State) -> Vec<(Component, ProcessId)> {
     let sdcs = state.all_sdcs().map(|sdc| (Kind::Sdc, sdc.id.get(), sdc.registration.as_ref()));
     let components =
         sds.chain(sdcs).filter_map(|(kind, id, registration)| Some((Component { kind, id }, registration?.process)));
-    components.chain(state.all_nodes().map(|node| (node.component, node.registration.process))).collect()
+    components.chain(state.control_daemons().map(|daemon| (daemon.component, daemon.registration.process))).collect()
 }
 
 /// Returns the statuses that differ from the logged ones. Heartbeats decide whether an SDS is down, so a down SDS is

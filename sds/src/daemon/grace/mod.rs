@@ -14,14 +14,14 @@ use pflex_common::{
     certificate::ProcessRole,
     clock::MonotonicTime,
     display::format_duration,
-    grace::{Outage, Witness},
+    grace::{Attester, Outage},
     map::Watcher,
     net::{Dial as _, Endpoint, ExpectedPeer},
 };
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{ClusterGeneration, ClusterId, LogTime, SdsId},
-    pb::{self, AttestRequest, witness_client::WitnessClient, witness_server::Witness as WitnessService},
+    pb::{self, AttestRequest, witness_client::WitnessClient, witness_server},
 };
 use tonic::{Request, Response, Status, transport::Channel};
 use tracing::{info, warn};
@@ -34,25 +34,25 @@ const ROUND: Duration = Duration::from_secs(1);
 /// A later answer would not count.
 const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// This server's witness, shared by its tasks.
+/// This server's attester, shared by its tasks.
 #[derive(Debug)]
 pub(crate) struct Grace {
     cluster: ClusterId,
-    witness: Mutex<Witness>,
+    attester: Mutex<Attester>,
     rehearsal: Mutex<rehearsal::Rehearsal>,
 }
 
 impl Grace {
     pub(super) fn new(cluster: ClusterId, own: SdsId, generation: ClusterGeneration) -> Self {
-        Self { cluster, witness: Mutex::new(Witness::new(own, generation)), rehearsal: Mutex::default() }
+        Self { cluster, attester: Mutex::new(Attester::new(own, generation)), rehearsal: Mutex::default() }
     }
 
     pub(super) fn rehearsal(&self) -> MutexGuard<'_, rehearsal::Rehearsal> {
         self.rehearsal.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn witness(&self) -> MutexGuard<'_, Witness> {
-        self.witness.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn attester(&self) -> MutexGuard<'_, Attester> {
+        self.attester.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -60,15 +60,15 @@ impl Server {
     /// Describes the outage, if this server has a grace and hears no leader.
     pub(crate) fn outage(&self, now: MonotonicTime) -> Option<Outage> {
         let log_time = LogTime(self.log_time.now_ms(now));
-        self.grace.witness().outage(log_time, now)
+        self.grace.attester().outage(log_time, now)
     }
 }
 
 /// The gRPC service on the control port.
-pub(super) struct Attester(pub(super) Arc<Server>);
+pub(super) struct AttestService(pub(super) Arc<Server>);
 
 #[tonic::async_trait]
-impl WitnessService for Attester {
+impl witness_server::Witness for AttestService {
     async fn attest(&self, request: Request<AttestRequest>) -> Result<Response<pb::Attestation>, Status> {
         let AttestRequest { cluster_id, sds_id } = request.into_inner();
         let server = &self.0;
@@ -77,13 +77,14 @@ impl WitnessService for Attester {
             return Err(grpc_error_status::status(Reason::NotFound, "another server has this address"));
         }
         // A stopping server tells the leader that it attests nothing.
-        let attestation = server.grace.witness().attestation().filter(|_| !server.stopping.is_cancelled());
+        let attestation = server.grace.attester().attestation().filter(|_| !server.stopping.is_cancelled());
         let refusal = || grpc_error_status::status(Reason::Precondition, "this server is starting or stopping");
         attestation.map(|it| Response::new(it.into())).ok_or_else(refusal)
     }
 }
 
-/// Asks the other servers while no leader answers, and passes the permit to the data threads, until the task is aborted.
+/// Asks the other servers while no leader answers, and passes the permit to the data threads, until the task is
+/// aborted.
 pub(super) async fn run(server: Arc<Server>, map: Watcher) {
     let mut channels = BTreeMap::new();
     let mut requests = FuturesUnordered::new();
@@ -99,13 +100,13 @@ pub(super) async fn run(server: Arc<Server>, map: Watcher) {
             }
             _ = rounds.tick() => {
                 let log_time = LogTime(server.log_time.now_ms(MonotonicTime::now()));
-                let peers = server.grace.witness().peers_to_ask(log_time).unwrap_or_default();
+                let peers = server.grace.attester().peers_to_ask(log_time).unwrap_or_default();
                 channels = connect(&server, &map, &peers, channels);
                 requests.extend(channels.iter().map(|((peer, _), channel)| ask(&server, *peer, channel.clone())));
                 logged = report(&server, logged);
             }
         }
-        let permit = server.grace.witness().permit(MonotonicTime::now());
+        let permit = server.grace.attester().permit(MonotonicTime::now());
         for device in server.devices().iter() {
             // A permit that a full queue drops is replaced long before its lease ends.
             device.try_send(Command::Grace(permit));
@@ -129,7 +130,7 @@ fn connect(server: &Server, map: &Watcher, peers: &[SdsId], mut before: Channels
 async fn ask(server: &Server, peer: SdsId, channel: Channel) {
     let asked = MonotonicTime::now();
     if let Some(attestation) = attestation_of(server, peer, channel).await {
-        server.grace.witness().record(peer, attestation.into(), asked);
+        server.grace.attester().record(peer, attestation.into(), asked);
     }
 }
 

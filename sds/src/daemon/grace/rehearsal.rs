@@ -74,7 +74,7 @@ pub(in crate::daemon) async fn run(server: Arc<Server>, map: Watcher) {
 fn active_peers(server: &Server, map: &Watcher) -> Vec<SdsId> {
     let has_leader = server.log_time.age(MonotonicTime::now()).is_some_and(|age| age <= MAX_STAMP_AGE);
     let Some(map) = map.borrow().clone().filter(|_| has_leader) else { return Vec::new() };
-    let mut peers = server.grace.witness().peers();
+    let mut peers = server.grace.attester().peers();
     peers.retain(|peer| map.sds.get(peer).is_some_and(|sds| sds.alive));
     peers
 }

@@ -11,7 +11,7 @@ use pflex_common::{
     map::Watcher,
     mdm::{CallTimeouts, MdmError},
 };
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::DeviceId,
@@ -98,7 +98,7 @@ fn suspect_link(server: &Server, map: &Watcher, proposal: &Proposal) {
         _ => return,
     };
     if let Some(device) = map.borrow().as_ref().and_then(|map| map.devices.get(&device)) {
-        server.links.suspect(Node::Server(device.sds));
+        server.links.suspect(LinkEnd::Server(device.sds));
     }
 }
 

@@ -3,8 +3,8 @@
 //!
 //! Every metadata batch includes a progress record (`ProgressRecord`): the batch's number and the newest durable
 //! journal group. While the journal is being written and no other batch is committed, a progress record is committed on
-//! its own about once a second; that of a self-contained device goes to its `witness`. Every journal group's header
-//! records how many batches were durable when it was written, at no extra cost.
+//! its own about once a second; that of a self-contained device goes to its `progress_copy`. Every journal group's
+//! header records how many batches were durable when it was written, at no extra cost.
 //!
 //! So at open the journal must reach the group in the progress record, and no journal header may count more batches
 //! than that record. Two losses go undetected: journal groups since the last progress record (about one second), and
@@ -137,7 +137,7 @@ impl Store {
         let batches = self.progress.committed();
         let group = self.durable_group();
         if self.superblock.self_contained {
-            self.databases.update_witness(self.superblock.uuid, ProgressRecord { generation, batches, group });
+            self.databases.update_progress_copy(self.superblock.uuid, ProgressRecord { generation, batches, group });
         } else if self.poison().is_none() && group > self.progress.recorded_group.load(Ordering::Relaxed) {
             let sender = self.sender.clone();
             self.commit(Batch::default(), Box::new(move |result| drop(sender.send(Event::ProgressCommitted(result)))));

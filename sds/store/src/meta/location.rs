@@ -9,7 +9,7 @@ use super::{
     MetaStore,
     conversion::Conversion,
     device_db::{DeviceCatalog, DeviceDb, MIN_AREA_BYTES, Sizes},
-    witness::Witness,
+    progress_copy::ProgressCopy,
 };
 use crate::{OpenError, Store, Superblock, device::Device, journal::record::UnitId};
 
@@ -46,7 +46,7 @@ pub(crate) struct Databases {
     pub(crate) conversion: Option<Conversion>,
     /// The last conversion could not start because the device's file system was full.
     pub(crate) lacks_file_space: bool,
-    pub(crate) witness: Witness,
+    pub(crate) progress_copy: ProgressCopy,
 }
 
 impl Databases {
@@ -90,7 +90,7 @@ impl Databases {
     fn new(device: &Arc<dyn Device>, server: &Arc<dyn MetaStore>, own: Option<Arc<DeviceDb>>) -> Self {
         let device = Arc::clone(device);
         let server = Arc::clone(server);
-        Self { device, server, own, conversion: None, lacks_file_space: false, witness: Witness::default() }
+        Self { device, server, own, conversion: None, lacks_file_space: false, progress_copy: ProgressCopy::default() }
     }
 }
 

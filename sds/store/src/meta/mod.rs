@@ -7,11 +7,11 @@ pub(super) mod conversion;
 pub(super) mod device_db;
 pub(super) mod location;
 pub(super) mod pg_configs;
+pub(super) mod progress_copy;
 mod read_timer;
 mod rocksdb_store;
 pub(super) mod snapshot_trees;
 pub(super) mod watermarks;
-pub(super) mod witness;
 
 use std::ops::Range;
 

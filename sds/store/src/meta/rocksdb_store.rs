@@ -1,5 +1,5 @@
 //! `sds_local.db`: the SDS's local RocksDB, shared by the devices of one process. It has the rows of devices that are
-//! not self-contained, and the `witness` of those that are.
+//! not self-contained, and the `progress_copy` of those that are.
 //!
 //! One thread writes all batches with the WAL synced, so that the data thread never waits for a disk. Batches commit in
 //! submission order. If synced data is missing at the next open ([`SyncMark`]), the database is refused and left

@@ -69,7 +69,7 @@ pub(super) fn open_checked(device: &Arc<MemoryDevice>, meta: &Arc<MemoryMeta>, b
     if Superblock::read(device.as_ref()).unwrap().self_contained {
         let commits = meta.commits();
         let (store, report) = Store::open(device.clone(), meta.clone(), CONFIG).expect("the store opens");
-        assert_eq!(meta.commits(), commits + 1, "only the witness is written");
+        assert_eq!(meta.commits(), commits + 1, "only the progress copy is written");
         store.assert_matches_rows();
         return (store, report);
     }

@@ -101,7 +101,7 @@ fn another_server_opens_the_device_only_to_adopt_it() {
 }
 
 #[test]
-fn the_witness_or_the_mdm_reveals_a_device_that_was_rolled_back() {
+fn the_progress_copy_or_the_mdm_reveals_a_device_that_was_rolled_back() {
     let disk = formatted_self_contained(4);
     let mut store = registered(&disk);
     put(&mut store, 0, 5);
@@ -114,7 +114,7 @@ fn the_witness_or_the_mdm_reveals_a_device_that_was_rolled_back() {
     assert!(refusal(&earlier, &MemoryMeta::new(), reported).to_string().contains("the MDM recorded"));
     let accepted = StoreConfig { if_incomplete: IfIncomplete::AcceptStale, ..CONFIG };
     drop(Store::open(earlier.clone(), disk.1.clone(), accepted).unwrap());
-    let (mut store, _) = Store::open(earlier, disk.1, CONFIG).expect("the witness follows the accepted device");
+    let (mut store, _) = Store::open(earlier, disk.1, CONFIG).expect("the progress copy follows the accepted device");
     assert_eq!(tag_of(&mut store, 0), 5);
 }
 
@@ -150,7 +150,7 @@ fn a_device_whose_metadata_is_gone_can_be_reinitialized() {
 }
 
 #[test]
-fn a_converted_device_needs_no_server_database_and_leaves_only_its_witness_there() {
+fn a_converted_device_needs_no_server_database_and_leaves_only_its_progress_copy_there() {
     let disk = formatted(40);
     let mut store = registered(&disk);
     (0..30).for_each(|index| put(&mut store, index, index as u32 + 1));

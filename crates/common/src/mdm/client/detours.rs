@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
-use pflex_links::{Candidate, Node, Outcome, Report};
+use pflex_links::{Candidate, LinkEnd, Outcome, Report};
 use pflex_proto::{ids::MdmId, pb};
 use tokio::time::Instant;
 use tonic::Status;
@@ -119,7 +119,7 @@ impl MdmClient {
             return;
         }
         let prober = Prober::new(self.tls().networks());
-        let peer = Node::Mdm(MdmId(0));
+        let peer = LinkEnd::Mdm(MdmId(0));
         let candidate = Candidate { peer, life: 0, is_down: false, is_local: false };
         prober.set_targets(vec![Target { candidate, name: String::new(), address: mdm.clone() }]);
         prober.set_interval(PROBE_INTERVAL);

@@ -265,7 +265,7 @@ impl State {
             Body::IssueTokens(issue) => self.auth_mut().issue_tokens(context, issue),
             Body::RecordMdms(record) => self.admin_mut().record_mdms(context, record),
             Body::ChangeAlerts(changes) => self.alerts_mut().change_alerts(changes),
-            Body::ChangeNode(change) => self.hosts_mut().change_node(context, change),
+            Body::ChangeNode(change) => self.nodes_mut().change_node(context, change),
             Body::RemoveConsole(remove) => self.topology_mut().remove_console(remove),
             Body::BeginLeadership(begin) => self.admin_mut().begin_leadership(context, begin),
             Body::EndRecovery(end) => self.recovery_mut().end_recovery(end),

@@ -166,7 +166,10 @@ impl feature::Auth {
     pub fn remote_components(&self) -> Vec<String> {
         let sds = self.sds.values().map(|sds| (Kind::Sds, &sds.name, sds.registration.as_ref()));
         let sdcs = self.sdcs.values().map(|sdc| (Kind::Sdc, &sdc.name, sdc.registration.as_ref()));
-        let nodes = self.nodes.values().map(|node| (node.component.kind, &node.name, Some(&node.registration)));
+        let nodes = self
+            .control_daemons
+            .values()
+            .map(|daemon| (daemon.component.kind, &daemon.name, Some(&daemon.registration)));
         let all = sds.chain(sdcs).chain(nodes);
         all.filter_map(|(kind, name, registration)| {
             let addresses = &registration?.addresses;

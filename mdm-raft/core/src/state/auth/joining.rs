@@ -90,8 +90,11 @@ impl feature::Auth {
         let registration = || {
             let node = |kind| {
                 let name = self.process_name(member.role, member.id)?;
-                let node = self.nodes.values().find(|node| node.component.kind == kind && node.name == name)?;
-                Some(&node.registration)
+                let daemon = self
+                    .control_daemons
+                    .values()
+                    .find(|daemon| daemon.component.kind == kind && daemon.name == name)?;
+                Some(&daemon.registration)
             };
             match member.role {
                 ProcessRole::Mdm => node(Kind::Mdm),
@@ -125,7 +128,8 @@ impl feature::Auth {
     /// Returns whether an MDM with this id exists or ever existed.
     pub(in crate::state) fn knows_mdm(&self, id: MdmId) -> bool {
         let name = format!("mdm{id}");
-        let registered = || self.nodes.values().any(|node| node.component.kind == Kind::Mdm && node.name == name);
+        let registered =
+            || self.control_daemons.values().any(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
         self.mdm_stores().contains_key(&id) || registered()
     }
 

@@ -24,7 +24,8 @@ pub use auth::{
     user::{Credential, CredentialId, CredentialKind, Password, TokenHash, User, UserId},
 };
 pub use cluster::{
-    Cluster, Component, Counters, EvictionHold, Kind, MdmStores, Node, NodeMetadata, Position, Secret, SecretRow,
+    Cluster, Component, ControlDaemon, Counters, EvictionHold, Kind, MdmStores, NodeMetadata, Position, Secret,
+    SecretRow,
     exactly_once::{Session, StoredOutcome},
     properties::{Entity, Properties, Revocation},
     settings::{Setting, Settings},

@@ -34,8 +34,8 @@ impl State {
     }
 
     pub(super) fn registered_mdm_addresses(&self) -> Vec<String> {
-        let mdms = self.nodes.values().filter(|node| node.component.kind == Kind::Mdm);
-        mdms.map(|node| node.registration.addresses.api.clone()).collect()
+        let mdms = self.control_daemons.values().filter(|daemon| daemon.component.kind == Kind::Mdm);
+        mdms.map(|daemon| daemon.registration.addresses.api.clone()).collect()
     }
 }
 

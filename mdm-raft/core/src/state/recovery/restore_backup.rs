@@ -380,9 +380,10 @@ impl State {
         sessions.into_iter().for_each(|client| drop(self.sessions.remove(client)));
         let outcomes: Vec<_> = self.outcomes.values().map(|kept| (kept.client, kept.sequence)).collect();
         outcomes.into_iter().for_each(|key| drop(self.outcomes.remove(key)));
-        let mdms: Vec<_> = self.nodes.values().map(|node| node.component).filter(|c| c.kind == Kind::Mdm).collect();
+        let mdms: Vec<_> =
+            self.control_daemons.values().map(|daemon| daemon.component).filter(|c| c.kind == Kind::Mdm).collect();
         for component in mdms {
-            self.nodes.remove(component);
+            self.control_daemons.remove(component);
             self.topology_mut().remove_component_rows(component);
         }
         self.config.put(ConfigRow::MdmStores(MdmStores::new()));

@@ -3,9 +3,10 @@
 use pflex_proto::ids::{LogTime, Revision, SdsId, VolumeId};
 
 use super::{
-    Row, RowError, decode_value, encode_value, invalid_field,
+    Row, RowError,
+    control_daemons::kind_of,
+    decode_value, encode_value, invalid_field,
     key_encoding::{keyed, parse_key},
-    nodes::kind_of,
     proto,
 };
 use crate::state::model::{

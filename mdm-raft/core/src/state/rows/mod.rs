@@ -6,13 +6,13 @@
 mod alerts;
 mod audit_event;
 pub mod config;
+mod control_daemons;
 mod difference;
 mod exactly_once;
 mod health;
 mod io_tokens;
 mod joining;
 mod key_encoding;
-mod nodes;
 mod pg;
 mod pg_reports;
 mod project;

@@ -115,8 +115,9 @@ impl feature::Causes {
             // The status names an MDM by its member number.
             let is_number = noun == Some("mdm") && name.parse::<u64>().is_ok();
             let name = if is_number { format!("mdm{name}") } else { name.to_owned() };
-            let named = self.all_nodes().filter(|node| node.name == name && asks(&node.component.kind.to_string()));
-            found.extend(named.map(|node| self.why_component(node.component, &node.name)));
+            let named =
+                self.control_daemons().filter(|daemon| daemon.name == name && asks(&daemon.component.kind.to_string()));
+            found.extend(named.map(|daemon| self.why_component(daemon.component, &daemon.name)));
         }
         found
     }

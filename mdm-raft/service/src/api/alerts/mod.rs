@@ -74,6 +74,6 @@ impl AlertsService {
 
 /// A lone console must not begin a new format unasked, which would prevent a downgrade.
 fn is_sharing_due(state: &State) -> bool {
-    let consoles = state.all_nodes().filter(|node| node.component.kind == Kind::Mgmt);
+    let consoles = state.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mgmt);
     state.position().command_version_used >= NODES_VERSION || consoles.count() > 1
 }

@@ -225,9 +225,9 @@ impl Grace {
     }
 
     fn silent_server(&self, state: &State, name: &str) -> Result<SdsId, Status> {
-        let is_witness = |id: &u32| state.auth().grace_terms().iter().any(|terms| terms.witness_ids.contains(id));
+        let is_attester = |id: &u32| state.auth().grace_terms().iter().any(|terms| terms.witness_ids.contains(id));
         let by_id = id_in_place_of_name::id_of(name).and_then(|id| u32::try_from(id).ok());
-        let known = by_id.filter(|id| is_witness(id) || state.sds(SdsId(*id)).is_some()).map(SdsId);
+        let known = by_id.filter(|id| is_attester(id) || state.sds(SdsId(*id)).is_some()).map(SdsId);
         let id = known.or_else(|| Some(state.sds_by_name(name)?.id)).ok_or_else(|| error::not_found("sds", name))?;
         if self.lock().fence.is_heard(id, MonotonicTime::now()) {
             let what = format!("server {name} is not switched off: it sends heartbeats");
@@ -242,7 +242,7 @@ fn terms(state: &State) -> Vec<Terms> {
 }
 
 fn explain(state: &State, Obstacle { unheard, left }: &Obstacle) -> (String, String) {
-    let names = Vec::from_iter(unheard.iter().take(MAX_NAMED).map(|id| state.auth().witness_name(*id)));
+    let names = Vec::from_iter(unheard.iter().take(MAX_NAMED).map(|id| state.auth().attester_name(*id)));
     let more = unheard.len().checked_sub(MAX_NAMED + 1).map(|more| format!(" and {} more", more + 1));
     let cause = format!(
         "fencing waits for up to {}: the leader reaches fewer than half of the servers, and {}{} may serve on their \

@@ -7,7 +7,7 @@ use pflex_common::{
     shutdown::Shutdown,
 };
 use pflex_mdm_core::command::{Body, Command, proto};
-use pflex_mdm_raft::{GroupConfig, MdmNode, RaftGroup, StoreIdentity};
+use pflex_mdm_raft::{GroupConfig, MemberRecord, RaftGroup, StoreIdentity};
 use pflex_proto::{
     auth::{
         bearer::{self, Bearer},
@@ -57,7 +57,7 @@ impl Secured {
         RaftGroup::create_store(dir.path(), identity).unwrap();
         let config = GroupConfig::new(CLUSTER, identity.node, "127.0.0.1:0".parse().unwrap(), &TlsContext::plaintext());
         let group = RaftGroup::open(dir.path(), config).await.unwrap();
-        let node = MdmNode {
+        let node = MemberRecord {
             raft_address: group.raft_address().to_string(),
             api_address: "127.0.0.1:1".into(),
             store: identity.store,

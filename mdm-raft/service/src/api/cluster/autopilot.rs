@@ -74,8 +74,8 @@ impl Membership {
     /// Returns an MDM that is still registered, because a leader died between the two steps of its removal.
     fn former_member(&self) -> Option<MdmId> {
         let registered: Vec<_> = self.mdm.read_local(|state| {
-            let mdms = state.all_nodes().filter(|node| node.component.kind == Kind::Mdm);
-            mdms.filter_map(|node| node.name.strip_prefix("mdm")?.parse().ok()).map(MdmId).collect()
+            let mdms = state.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mdm);
+            mdms.filter_map(|daemon| daemon.name.strip_prefix("mdm")?.parse().ok()).map(MdmId).collect()
         });
         let members = self.mdm.group().status().members;
         registered.into_iter().find(|id| !members.contains_key(id))

@@ -22,7 +22,7 @@ use pflex_mdm_core::{
     },
     state::model::{self, Kind, Setting},
 };
-use pflex_mdm_raft::{MdmNode, group::Role};
+use pflex_mdm_raft::{MemberRecord, group::Role};
 use pflex_proto::{
     grpc_error_status,
     ids::MdmId,
@@ -239,7 +239,7 @@ impl MemberProbe {
         let registered = |id: MdmId| {
             let name = format!("mdm{id}");
             self.mdm.read_local(|state| {
-                command_version_of(&state.all_nodes().find(|node| node.name == name)?.registration.version)
+                command_version_of(&state.control_daemons().find(|daemon| daemon.name == name)?.registration.version)
             })
         };
         let mut versions = self.member_versions().await.into_iter();
@@ -276,7 +276,7 @@ impl MemberProbe {
         join_all(others.map(|(id, node)| async move { (*id, self.identity_of(*id, node, timeout).await) })).await
     }
 
-    pub(super) async fn identity_of(&self, id: MdmId, node: &MdmNode, timeout: Duration) -> Option<Identity> {
+    pub(super) async fn identity_of(&self, id: MdmId, node: &MemberRecord, timeout: Duration) -> Option<Identity> {
         let identity = self.identity_at(&node.api_address.parse().ok()?, id, timeout).await.ok()?;
         (identity.store == node.store.as_bytes()).then_some(identity)
     }
@@ -295,7 +295,7 @@ pub(super) async fn connect(address: &str, networks: &Networks) -> io::Result<()
     tokio::time::timeout(CONNECT_TIMEOUT, networks.connect(&endpoint, None)).await?.map(drop)
 }
 
-async fn refuses_connections(node: &MdmNode, networks: &Networks) -> bool {
+async fn refuses_connections(node: &MemberRecord, networks: &Networks) -> bool {
     connect(&node.raft_address, networks).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 

@@ -13,7 +13,7 @@ use pflex_mdm_core::{
     command::{Body, SPARES_VERSION, proto},
     planner::voters::{MAX_VOTERS, voters_after_removal},
 };
-use pflex_mdm_raft::{MdmNode, group::GroupStatus};
+use pflex_mdm_raft::{MemberRecord, group::GroupStatus};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::{MdmId, StoreUuid},
@@ -48,7 +48,7 @@ pub(crate) struct Membership {
 }
 
 /// Returns whether an existing Raft member has the API address given in a request to add an MDM.
-fn has_address(member: &MdmNode, request: &AddNodeRequest) -> bool {
+fn has_address(member: &MemberRecord, request: &AddNodeRequest) -> bool {
     let endpoint = |address: &str| address.parse::<Endpoint>().ok();
     endpoint(&member.api_address) == endpoint(&request.api_address)
 }
@@ -86,12 +86,12 @@ impl Membership {
         let predecessor = group.members.iter().find(|(other, node)| **other != id && has_address(node, &request));
         if let Some((old, _)) = predecessor {
             // Only the new MDM's answer at that address shows that the old one is gone.
-            self.identify_node(&request).await?;
+            self.identify_mdm(&request).await?;
             return self.replace(call, &group, *old, request).await;
         }
         let spares = self.mdm.members().spares(&group);
         if is_voter(&group, id) || (spares.contains(&id) && request.if_not_member) {
-            self.check_same_node(&group, &request).await?;
+            self.check_same_mdm(&group, &request).await?;
             if request.spare && !request.if_not_member {
                 return Err(precondition_error(format!("MDM {id} is a voting member; remove it first")));
             }
@@ -216,7 +216,7 @@ impl Membership {
         let Some(before) = group.members.get(&id) else {
             return Err(grpc_error_status::status(Reason::NotFound, format!("MDM {id} is not a member")));
         };
-        let node = self.identify_node(request).await?;
+        let node = self.identify_mdm(request).await?;
         if node.store != before.store {
             return Err(store_lost(id));
         }
@@ -262,7 +262,7 @@ impl Membership {
         }
         new.spare = !is_voter(group, old) && !is_voter(group, id) && (spares.contains(&old) || spares.contains(&id));
         if is_voter(group, id) {
-            self.check_same_node(group, &new).await?;
+            self.check_same_mdm(group, &new).await?;
         } else if let Some(waiting) = self.catch_up_learner(call, group, &new, Some(old)).await? {
             return Ok(waiting);
         }
@@ -340,7 +340,7 @@ impl Membership {
         let as_spare = Vec::from_iter(request.spare.then_some(request.id));
         let others = || group.members.iter().filter(|(other, _)| Some(**other) != replaces);
         if group.members.contains_key(&id) {
-            self.check_same_node(group, request).await?;
+            self.check_same_mdm(group, request).await?;
             if request.spare && !spares.contains(&id) {
                 self.record_members(
                     call,
@@ -358,7 +358,7 @@ impl Membership {
                 );
                 return Err(precondition_error(what));
             }
-            let node = self.identify_node(request).await?;
+            let node = self.identify_mdm(request).await?;
             if let Some((other, _)) = others().find(|(_, member)| shares_address_or_store(member, &node)) {
                 return Err(precondition_error(format!(
                     "MDM {other} has the same address or store as MDM {id}; give another address, or first run \
@@ -382,7 +382,7 @@ impl Membership {
     }
 
     /// Queries the new MDM's identity, and refuses a wrong cluster, a wrong id or an unreachable address.
-    async fn identify_node(&self, request: &AddNodeRequest) -> Result<MdmNode, Status> {
+    async fn identify_mdm(&self, request: &AddNodeRequest) -> Result<MemberRecord, Status> {
         let id = MdmId(request.id);
         let endpoint: Endpoint = request
             .api_address
@@ -422,15 +422,15 @@ impl Membership {
             let what = format!("the leader cannot reach MDM {id} on its Raft port at {raft_address}");
             return Err(precondition_error(format!("{what}; check the address and the firewall")));
         }
-        Ok(MdmNode { raft_address, api_address: endpoint.to_string(), store })
+        Ok(MemberRecord { raft_address, api_address: endpoint.to_string(), store })
     }
 
     /// Checks that the MDM at the requested address is the existing member with that id (safety rule S18). A member
     /// that is unreachable at its own address passes: its store uuid was verified when it was added, and its peers keep
     /// verifying it.
-    async fn check_same_node(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
+    async fn check_same_mdm(&self, group: &GroupStatus, request: &AddNodeRequest) -> Result<(), Status> {
         let Some(member) = group.members.get(&MdmId(request.id)) else { return Ok(()) };
-        let found = match self.identify_node(request).await {
+        let found = match self.identify_mdm(request).await {
             Ok(found) => found,
             Err(error)
                 if grpc_error_status::reason(&error) == Some(Reason::Precondition) && has_address(member, request) =>
@@ -509,7 +509,7 @@ fn is_voter(group: &GroupStatus, id: MdmId) -> bool {
     group.voters.iter().any(|voters| voters.contains(&id))
 }
 
-fn shares_address_or_store(member: &MdmNode, node: &MdmNode) -> bool {
+fn shares_address_or_store(member: &MemberRecord, node: &MemberRecord) -> bool {
     member.raft_address == node.raft_address || member.api_address == node.api_address || member.store == node.store
 }
 

@@ -1,4 +1,4 @@
-//! The `Nodes` service: whole hosts, their fault sets, and their turns to stop.
+//! The `Nodes` service: whole nodes, their fault sets, and their turns to stop.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use pflex_mdm_core::{
         proto::{self, change_node::Change},
     },
     quorum::{MemberRole, Quorum},
-    state::{Daemon, Host, State, model::Kind},
+    state::{Daemon, Node, State, model::Kind},
 };
 use pflex_proto::{
     grpc_error_status::{Reason, status},
@@ -39,24 +39,24 @@ impl Nodes for NodesService {
         call.read(stale, |_| ()).await?;
         let quorum = self.mdm.members().probed_quorum().await;
         self.mdm.read_local_copy(|state| {
-            let hosts = if name.is_empty() { state.hosts().all(&quorum) } else { vec![find(state, &quorum, &name)?] };
-            Ok(Response::new(pb::ListNodesReply { nodes: hosts.iter().map(|it| row(state, &quorum, it)).collect() }))
+            let nodes = if name.is_empty() { state.nodes().all(&quorum) } else { vec![find(state, &quorum, &name)?] };
+            Ok(Response::new(pb::ListNodesReply { nodes: nodes.iter().map(|it| row(state, &quorum, it)).collect() }))
         })
     }
 
     async fn set_fault_set(&self, request: Request<pb::SetNodeFaultSetRequest>) -> Reply<pb::ChangeNodeReply> {
         let call = &Call::of(&request)?;
         let pb::SetNodeFaultSetRequest { request, node, fault_set } = request.into_inner();
-        let (host, _) = self.host_named(call, &node).await?;
+        let (node, _) = self.node_named(call, &node).await?;
         let fault_set = self.mdm.read_local(|state| state.resolve(pb::EntityKind::FaultSet, &fault_set));
-        self.change_host(call, request, &host, Change::FaultSet(fault_set)).await
+        self.change_node(call, request, &node, Change::FaultSet(fault_set)).await
     }
 
     async fn set_witness(&self, request: Request<pb::SetNodeWitnessRequest>) -> Reply<pb::ChangeNodeReply> {
         let call = &Call::of(&request)?;
         let pb::SetNodeWitnessRequest { request, node, witness } = request.into_inner();
-        let (host, _) = self.host_named(call, &node).await?;
-        self.change_host(call, request, &host, Change::Witness(witness)).await
+        let (node, _) = self.node_named(call, &node).await?;
+        self.change_node(call, request, &node, Change::Witness(witness)).await
     }
 
     async fn enter_maintenance(&self, request: Request<pb::NodeMaintenanceRequest>) -> Reply<pb::ChangeNodeReply> {
@@ -64,41 +64,41 @@ impl Nodes for NodesService {
         let pb::NodeMaintenanceRequest { request, node } = request.into_inner();
         // The votes stay where they are until the command is applied, which checks that no other node took a turn.
         let _guard = self.membership.begin_change(call).await?;
-        let (_, seen) = call.read(false, |state| state.hosts().in_maintenance()).await?;
-        let (host, quorum) = self.host_named(call, &node).await?;
-        if let Some(why) = host.describe_quorum_need(&quorum) {
-            return Err(precondition_error(format!("node {}: {why}", host.name)));
+        let (_, seen) = call.read(false, |state| state.nodes().in_maintenance()).await?;
+        let (node, quorum) = self.node_named(call, &node).await?;
+        if let Some(why) = node.describe_quorum_need(&quorum) {
+            return Err(precondition_error(format!("node {}: {why}", node.name)));
         }
-        let all = self.mdm.read_local_copy(|state| state.hosts().all(&quorum));
-        if let Some(Host { name, .. }) = host.voter_at_other_address(&all, &quorum) {
-            let what = format!("node {}: node {name} has the same host name, and a vote", host.name);
+        let all = self.mdm.read_local_copy(|state| state.nodes().all(&quorum));
+        if let Some(Node { name, .. }) = node.voter_at_other_address(&all, &quorum) {
+            let what = format!("node {}: node {name} has the same host name, and a vote", node.name);
             return Err(precondition_error(format!("{what}; run `pflex node maintenance enter {name}` first")));
         }
-        if quorum.voters().any(|voter| host.runs(voter.id)) {
-            let staying = quorum.voters().filter(|voter| !host.runs(voter.id) && !voter.is_in_maintenance);
+        if quorum.voters().any(|voter| node.runs(voter.id)) {
+            let staying = quorum.voters().filter(|voter| !node.runs(voter.id) && !voter.is_in_maintenance);
             let staying: BTreeSet<_> = staying.map(|voter| voter.id).collect();
-            let refusal = format!("node {}: stopping it would end the quorum", host.name);
+            let refusal = format!("node {}: stopping it would end the quorum", node.name);
             self.mdm.members().require_live(&staying, quorum.voters().count() / 2 + 1, &refusal).await?;
         }
-        self.change_host(call, request, &host, Change::EnterMaintenance(seen)).await
+        self.change_node(call, request, &node, Change::EnterMaintenance(seen)).await
     }
 
     async fn exit_maintenance(&self, request: Request<pb::NodeMaintenanceRequest>) -> Reply<pb::ChangeNodeReply> {
         let call = &Call::of(&request)?;
         let pb::NodeMaintenanceRequest { request, node } = request.into_inner();
-        let (host, _) = self.host_named(call, &node).await?;
-        self.change_host(call, request, &host, Change::ExitMaintenance(true)).await
+        let (node, _) = self.node_named(call, &node).await?;
+        self.change_node(call, request, &node, Change::ExitMaintenance(true)).await
     }
 }
 
 impl MemberProbe {
-    /// Explains why the host of a server must keep running, although the server itself may stop.
+    /// Explains why the node of a server must keep running, although the server itself may stop.
     pub(in crate::api) async fn host_warning(&self, server: &str) -> Option<String> {
         let quorum = self.probed_quorum().await;
-        let mut hosts = self.mdm.read_local_copy(|state| state.hosts().all(&quorum)).into_iter();
-        // A local cluster runs all daemons on one host, so the warning would always apply.
-        let host = hosts.find(|it| !it.address.is_empty() && it.daemons_of(Kind::Sds).any(|sds| sds.name == server));
-        host?.describe_quorum_need(&quorum)
+        let mut nodes = self.mdm.read_local_copy(|state| state.nodes().all(&quorum)).into_iter();
+        // A local cluster runs all daemons on one node, so the warning would always apply.
+        let node = nodes.find(|it| !it.address.is_empty() && it.daemons_of(Kind::Sds).any(|sds| sds.name == server));
+        node?.describe_quorum_need(&quorum)
     }
 }
 
@@ -107,58 +107,58 @@ impl NodesService {
         Self { mdm: mdm.clone(), membership: membership.clone() }
     }
 
-    async fn host_named(&self, call: &Call, name: &str) -> Result<(Host, Quorum), Status> {
+    async fn node_named(&self, call: &Call, name: &str) -> Result<(Node, Quorum), Status> {
         call.read(false, |_| ()).await?;
         let quorum = self.mdm.group().quorum();
         Ok((self.mdm.read_local_copy(|state| find(state, &quorum, name))?, quorum))
     }
 
-    async fn change_host(
+    async fn change_node(
         &self,
         call: &Call,
         request: Option<RequestId>,
-        host: &Host,
+        node: &Node,
         change: Change,
     ) -> Reply<pb::ChangeNodeReply> {
         let change =
-            proto::ChangeNode { name: host.name.clone(), daemons: Some(host.for_command()), change: Some(change) };
+            proto::ChangeNode { name: node.name.clone(), daemons: Some(node.for_command()), change: Some(change) };
         call.propose_measured(request, Body::ChangeNode(change)).await?;
         Ok(Response::new(pb::ChangeNodeReply {}))
     }
 }
 
-fn find(state: &State, quorum: &Quorum, name: &str) -> Result<Host, Status> {
+fn find(state: &State, quorum: &Quorum, name: &str) -> Result<Node, Status> {
     if name.is_empty() {
         return Err(status(Reason::Invalid, "the request names no node"));
     }
-    let mut hosts = state.hosts().named(quorum, name);
-    if let [one, other, ..] = hosts.as_slice() {
+    let mut nodes = state.nodes().named(quorum, name);
+    if let [one, other, ..] = nodes.as_slice() {
         let what =
             format!("several nodes are named {name}; give an address, like {} or {}", one.address, other.address);
         return Err(precondition_error(what));
     }
-    hosts.pop().ok_or_else(|| error::not_found("node", name))
+    nodes.pop().ok_or_else(|| error::not_found("node", name))
 }
 
-fn row(state: &State, quorum: &Quorum, host: &Host) -> pb::NodeRow {
-    let devices = host.daemons_of(Kind::Sds).flat_map(|sds| state.devices_of(SdsId(sds.id as u32)));
+fn row(state: &State, quorum: &Quorum, node: &Node) -> pb::NodeRow {
+    let devices = node.daemons_of(Kind::Sds).flat_map(|sds| state.devices_of(SdsId(sds.id as u32)));
     let devices: Vec<_> = devices.map(convert::device).collect();
-    let active = host.daemons.iter().filter(|daemon| daemon.is_active).count();
+    let active = node.daemons.iter().filter(|daemon| daemon.is_active).count();
     let word = match active {
-        _ if host.is_in_maintenance => "in maintenance",
+        _ if node.is_in_maintenance => "in maintenance",
         0 => "down",
-        _ if active < host.daemons.len() || devices.iter().any(|device| !device.alive) => "degraded",
+        _ if active < node.daemons.len() || devices.iter().any(|device| !device.alive) => "degraded",
         _ => "active",
     };
     pb::NodeRow {
-        name: host.name.clone(),
-        address: host.address.clone(),
-        host_name: host.host_name.clone(),
-        networks: host.networks.clone(),
+        name: node.name.clone(),
+        address: node.address.clone(),
+        host_name: node.host_name.clone(),
+        networks: node.networks.clone(),
         state: word.to_owned(),
-        fault_set: host.fault_set.and_then(|id| state.fault_set(id)).map(|set| set.name.clone()).unwrap_or_default(),
-        witness: quorum.members.iter().any(|member| member.is_witness && host.runs(member.id)),
-        daemons: host.daemons.iter().map(|daemon| daemon_message(quorum, daemon)).collect(),
+        fault_set: node.fault_set.and_then(|id| state.fault_set(id)).map(|set| set.name.clone()).unwrap_or_default(),
+        witness: quorum.members.iter().any(|member| member.is_witness && node.runs(member.id)),
+        daemons: node.daemons.iter().map(|daemon| daemon_message(quorum, daemon)).collect(),
         devices,
     }
 }

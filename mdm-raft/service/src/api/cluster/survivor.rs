@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pflex_common::clock::wall_ms;
 use pflex_mdm_core::state::State;
-use pflex_mdm_raft::{MdmNode, MemberStatus};
+use pflex_mdm_raft::{MemberRecord, MemberStatus};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     ids::StoreUuid,
@@ -47,7 +47,7 @@ impl Membership {
         if !request.dry_run {
             // Under a new store uuid this MDM refuses the Raft requests of old members that return after all.
             let group = self.mdm.group().clone();
-            let node = MdmNode { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() };
+            let node = MemberRecord { store: StoreUuid(Uuid::new_v4()), ..me.node.clone() };
             let survivor = (me.id, node.store);
             let abandoned = Vec::from_iter(others.iter().map(|(id, _)| *id));
             let former = group.members().get().apis;

@@ -106,7 +106,7 @@ impl Health {
             reported.extend(self.alerts.alert_findings());
             reported.extend(self.links.link_findings(state));
             reported.extend(self.grace.findings(state));
-            reported.extend(super::witnesses::finding(state, self.mdm.reports()));
+            reported.extend(super::attesters::finding(state, self.mdm.reports()));
             reported.extend(super::paths::findings(state, self.mdm.reports()));
             let (problems, unreadable_examples) = device_problems::collect(state, self.mdm.reports());
             reported.extend(problems);

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pflex_common::{certificate::ProcessRole, clock::wall_ms};
-use pflex_links::Node;
+use pflex_links::LinkEnd;
 use pflex_mdm_core::{
     command::{Body, proto},
     planner::scrub::ReportedScrub,
@@ -150,7 +150,7 @@ impl LivenessService for Heartbeats {
             Kind::Mdm => ProgressReport { disk: report.disk, ..ProgressReport::default() },
             Kind::Sds => ProgressReport {
                 problems: report.problems.map(super::device_problems::bounded),
-                unreached_witnesses: report
+                unreached_attesters: report
                     .unreached_witness_ids
                     .into_iter()
                     .take(MAX_UNREACHABLE)
@@ -173,9 +173,9 @@ impl LivenessService for Heartbeats {
         }
         let mdm = || self.mdm.group().status().members.into_keys().find(|id| format!("mdm{id}") == report.name);
         match component.kind {
-            Kind::Sdc => self.links.record_links(Node::Client(component.id.into()), process, &report.links),
+            Kind::Sdc => self.links.record_links(LinkEnd::Client(component.id.into()), process, &report.links),
             Kind::Mdm => {
-                mdm().into_iter().for_each(|id| self.links.record_links(Node::Mdm(id), process, &report.links))
+                mdm().into_iter().for_each(|id| self.links.record_links(LinkEnd::Mdm(id), process, &report.links))
             }
             // A server's links are in its heartbeats.
             Kind::Sds | Kind::Mgmt => {}
@@ -321,7 +321,7 @@ impl Heartbeats {
             }
             *sender_sds = Some(parsed.sds);
             // The links come first, so that a server that is still cut off is not readmitted in between.
-            self.links.record_links(Node::Server(parsed.sds), parsed.process, &links);
+            self.links.record_links(LinkEnd::Server(parsed.sds), parsed.process, &links);
             self.mdm.liveness().record_heartbeat(stream, &parsed);
             for (device, reports) in coded {
                 self.mdm
@@ -428,8 +428,8 @@ fn parse_heartbeat(heartbeat: Beat) -> Result<ParsedHeartbeat, Status> {
 /// Identifies the sender of a report: MDMs and consoles by name, SDSs and SDCs by id.
 fn reporter(state: &pflex_mdm_core::state::State, report: &HealthReport) -> Option<Component> {
     let by_name = |kind| {
-        let mut nodes = state.all_nodes();
-        nodes.find(|node| node.component.kind == kind && node.name == report.name).map(|node| node.component)
+        let mut nodes = state.control_daemons();
+        nodes.find(|daemon| daemon.component.kind == kind && daemon.name == report.name).map(|daemon| daemon.component)
     };
     match report.kind() {
         ComponentKind::Mdm => by_name(Kind::Mdm),

@@ -80,7 +80,7 @@ fn measure(state: &State, only_near: bool) -> Vec<Limit> {
         cluster_limit("sdc", usage.sdcs, max::MAX_SDCS),
         cluster_limit("nvme hosts", state.nvme().all_hosts().count(), max::MAX_HOSTS),
         cluster_limit("nvme gateways", state.nvme().all_gateways().count(), max::MAX_GATEWAYS),
-        cluster_limit("mdm and mgmt", usage.nodes, max::MAX_NODES),
+        cluster_limit("mdm and mgmt", usage.control_daemons, max::MAX_CONTROL_DAEMONS),
         cluster_limit("volumes", usage.volumes, max::MAX_VOLUMES),
         cluster_limit("snapshots that are being taken", state.snapshots().all_barriers().len(), max::MAX_BARRIERS),
         cluster_limit("policies", state.snapshots().all_policies().len(), max::MAX_POLICIES),

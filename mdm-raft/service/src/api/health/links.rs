@@ -7,10 +7,10 @@ use std::{
 };
 
 use pflex_common::{display::format_duration, registration::quoted};
-use pflex_links::{Fault, MAX_REPORTS, Node, Pair, Plan, Report, State as LinkState};
+use pflex_links::{Fault, LinkEnd, MAX_REPORTS, Pair, Plan, Report, State as LinkState};
 use pflex_mdm_core::{
     health::{Code, Finding, Noun, Severity},
-    quorum::MdmNode,
+    quorum::MemberRecord,
     state::{
         State,
         model::{Component, Kind},
@@ -48,7 +48,7 @@ impl Links {
         Self { mdm: mdm.clone() }
     }
 
-    pub(in crate::api) fn record_links(&self, from: Node, process: ProcessId, links: &[pb::LinkReport]) {
+    pub(in crate::api) fn record_links(&self, from: LinkEnd, process: ProcessId, links: &[pb::LinkReport]) {
         let parse = |link: &pb::LinkReport| {
             let report = Report::from_message(link)?;
             if link.address.is_empty() {
@@ -56,17 +56,17 @@ impl Links {
             }
             let mut members = self.mdm.group().status().members.into_iter();
             let (id, _) = members.find(|(_, node)| node.api_address == link.address)?;
-            Some(Report { peer: Node::Mdm(id), ..report })
+            Some(Report { peer: LinkEnd::Mdm(id), ..report })
         };
         let reports = links.iter().take(MAX_REPORTS).filter_map(parse).collect();
         let (mut arbiter, now) = self.mdm.liveness().links();
         match from {
             // An MDM's acknowledgements show its restarts sooner than its reports do.
-            Node::Mdm(_) => {
+            LinkEnd::Mdm(_) => {
                 arbiter.table.record_contact(now, from);
                 arbiter.table.record(now, from, 0, reports);
             }
-            Node::Client(_) | Node::Server(_) => arbiter.table.record(now, from, process.0.as_u128(), reports),
+            LinkEnd::Client(_) | LinkEnd::Server(_) => arbiter.table.record(now, from, process.0.as_u128(), reports),
         }
     }
 
@@ -106,12 +106,18 @@ impl Links {
     }
 }
 
-fn row(state: &State, mdms: &BTreeMap<MdmId, MdmNode>, avoided: bool, from: Node, link: &Report) -> Option<pb::Link> {
+fn row(
+    state: &State,
+    mdms: &BTreeMap<MdmId, MemberRecord>,
+    avoided: bool,
+    from: LinkEnd,
+    link: &Report,
+) -> Option<pb::Link> {
     let address = match (from, link.peer) {
-        (Node::Mdm(_), Node::Mdm(id)) => mdms.get(&id)?.raft_address.clone(),
-        (_, Node::Mdm(id)) => mdms.get(&id)?.api_address.clone(),
-        (_, Node::Server(id)) => state.sds(id)?.registration.as_ref()?.addresses.data.clone(),
-        (_, Node::Client(_)) => return None,
+        (LinkEnd::Mdm(_), LinkEnd::Mdm(id)) => mdms.get(&id)?.raft_address.clone(),
+        (_, LinkEnd::Mdm(id)) => mdms.get(&id)?.api_address.clone(),
+        (_, LinkEnd::Server(id)) => state.sds(id)?.registration.as_ref()?.addresses.data.clone(),
+        (_, LinkEnd::Client(_)) => return None,
     };
     let pb::LinkReport { state: link_state, probes, lost, rtt_us, .. } = link.to_message();
     let from = label(state, from)?.into();
@@ -130,18 +136,21 @@ struct Faults<'a> {
 impl Faults<'_> {
     /// Gives each link to the end that has more faults, because that is the host whose cable is the likely cause.
     fn findings(&self, mut faults: Vec<(Pair, Fault)>) -> Vec<Finding> {
-        let refused =
-            self.state.health().unreachable_servers().map(|(sdc, it)| (Node::Client(sdc.id), Node::Server(it.sds)));
+        let refused = self
+            .state
+            .health()
+            .unreachable_servers()
+            .map(|(sdc, it)| (LinkEnd::Client(sdc.id), LinkEnd::Server(it.sds)));
         let refused: BTreeSet<Pair> = refused.collect();
         // `server-unreachable` and `mdm-link-down` name those.
         faults.retain(|(ends, fault)| match ends {
-            (Node::Mdm(_), _) => fault.state != LinkState::Down,
-            (Node::Client(_) | Node::Server(_), _) => !refused.contains(ends),
+            (LinkEnd::Mdm(_), _) => fault.state != LinkState::Down,
+            (LinkEnd::Client(_) | LinkEnd::Server(_), _) => !refused.contains(ends),
         });
-        let mut counts: BTreeMap<Node, usize> = BTreeMap::new();
+        let mut counts: BTreeMap<LinkEnd, usize> = BTreeMap::new();
         faults.iter().flat_map(|((a, b), _)| [*a, *b]).for_each(|end| *counts.entry(end).or_default() += 1);
-        let is_cut_off = |node| matches!(node, Node::Server(id) if self.plan.cut_off.contains(&id));
-        let mut groups: BTreeMap<_, Vec<(Node, Fault)>> = BTreeMap::new();
+        let is_cut_off = |node| matches!(node, LinkEnd::Server(id) if self.plan.cut_off.contains(&id));
+        let mut groups: BTreeMap<_, Vec<(LinkEnd, Fault)>> = BTreeMap::new();
         for ((a, b), fault) in faults {
             let blame = |end| (is_cut_off(end), counts[&end]);
             let (own, peer) = if blame(b) > blame(a) { (b, a) } else { (a, b) };
@@ -156,7 +165,7 @@ impl Faults<'_> {
         groups.into_iter().filter_map(finding).take(MAX_FINDINGS).collect()
     }
 
-    fn finding(&self, own: Node, code: Code, peers: &[(Node, Fault)]) -> Option<Finding> {
+    fn finding(&self, own: LinkEnd, code: Code, peers: &[(LinkEnd, Fault)]) -> Option<Finding> {
         let is_current = peers.iter().any(|(_, fault)| fault.is_current);
         let mut cause = describe_peers(self.state, peers);
         let mut related: Vec<_> = peers.iter().filter_map(|(peer, _)| label(self.state, *peer)).collect();
@@ -177,31 +186,31 @@ impl Faults<'_> {
         Some(Finding { related, ..Finding::new(code, severity, label(self.state, own)?, cause).with_age(age) })
     }
 
-    fn effect(&self, own: Node, peers: &[(Node, Fault)]) -> &'static str {
-        let is_mdm = |node: &Node| matches!(node, Node::Mdm(_));
+    fn effect(&self, own: LinkEnd, peers: &[(LinkEnd, Fault)]) -> &'static str {
+        let is_mdm = |node: &LinkEnd| matches!(node, LinkEnd::Mdm(_));
         match own {
-            Node::Server(id) if self.plan.down.contains(&id) => {
+            LinkEnd::Server(id) if self.plan.down.contains(&id) => {
                 "; the server is kept down, so that the others can serve"
             }
-            Node::Server(id) if self.plan.cut_off.contains(&id) => {
+            LinkEnd::Server(id) if self.plan.cut_off.contains(&id) => {
                 "; the server stays active, because some PGs need it"
             }
-            Node::Client(id) if self.plan.unserved.contains(&id) => "; the client cannot be given all its data",
+            LinkEnd::Client(id) if self.plan.unserved.contains(&id) => "; the client cannot be given all its data",
             _ if peers.iter().all(|(peer, _)| is_mdm(peer) != is_mdm(&own)) => "; other MDMs relay the calls",
-            Node::Client(_) | Node::Server(_) | Node::Mdm(_) => "",
+            LinkEnd::Client(_) | LinkEnd::Server(_) | LinkEnd::Mdm(_) => "",
         }
     }
 
     /// Returns the waiting volumes of the pools of these links' servers: on the clients at their ends, or on any client
     /// if they join servers that are both in use.
-    fn waiting_volumes(&self, own: Node, peers: &[(Node, Fault)]) -> Vec<VolumeId> {
+    fn waiting_volumes(&self, own: LinkEnd, peers: &[(LinkEnd, Fault)]) -> Vec<VolumeId> {
         let ends = || peers.iter().map(|(peer, _)| *peer).chain([own]);
         let servers: Vec<_> =
-            ends().filter_map(|end| if let Node::Server(id) = end { Some(id) } else { None }).collect();
+            ends().filter_map(|end| if let LinkEnd::Server(id) = end { Some(id) } else { None }).collect();
         let pools: BTreeSet<_> = servers.iter().flat_map(|id| self.state.devices_of(*id)).map(|it| it.pool).collect();
-        let concerns_all = servers.len() > 1 && matches!(own, Node::Server(id) if !self.plan.down.contains(&id));
-        let is_end = |client: Node| ends().any(|end| end == client);
-        let reports = self.reports.iter().filter(|(sdc, _)| concerns_all || is_end(Node::Client(sdc.id.into())));
+        let concerns_all = servers.len() > 1 && matches!(own, LinkEnd::Server(id) if !self.plan.down.contains(&id));
+        let is_end = |client: LinkEnd| ends().any(|end| end == client);
+        let reports = self.reports.iter().filter(|(sdc, _)| concerns_all || is_end(LinkEnd::Client(sdc.id.into())));
         let volumes =
             reports.flat_map(|(_, it)| &it.waiting).filter_map(|io| self.state.volume(VolumeId(io.volume_id)));
         let volumes = volumes.filter(|volume| pools.contains(&Some(volume.pool))).map(|volume| volume.id);

@@ -1,5 +1,6 @@
 //! Heartbeats, health reports, metric samples, stall detection and diagnostics.
 
+mod attesters;
 mod client_limits;
 pub(super) mod comparisons;
 mod device_problems;
@@ -15,4 +16,3 @@ pub(super) mod stalls;
 mod status;
 mod telemetry;
 pub(super) mod vitals;
-mod witnesses;

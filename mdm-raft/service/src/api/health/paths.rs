@@ -54,7 +54,7 @@ pub(super) fn findings(state: &State, reports: &Reports) -> Vec<Finding> {
         return Vec::new();
     }
     // An address stands for its server, which gives its node the name.
-    for (component, registration) in Vec::from_iter(state.hosts().with_networks()).into_iter().rev() {
+    for (component, registration) in Vec::from_iter(state.nodes().with_networks()).into_iter().rev() {
         for address in HostAddresses::parse(&registration.networks).unwrap_or_default().as_slice() {
             owners.extend(state.component_label(component).map(|owner| (address.host.clone(), owner)));
         }

@@ -33,7 +33,7 @@ impl Admission {
             return Ok(());
         }
         let generation = text(grpc_error_status::CLUSTER_GENERATION).and_then(|text| text.parse().ok()).unwrap_or(0);
-        // A command line is no witness: it may have talked to a restored cluster that no server ever joined.
+        // A command line proves nothing: it may have talked to a restored cluster that no server ever joined.
         let is_daemon = || matches!(Rule::of(path).access, RequiredAccess::Server | RequiredAccess::Component);
         if generation > self.mdm.group().generation().get()
             && cluster.is_some()

@@ -157,7 +157,7 @@ impl JoiningService {
         let is_taken = self.mdm.read_local(|state| state.auth().is_name_taken(role, &request.name));
         let host = request.addresses.first().and_then(|address| remote_host(address));
         let takes_over = self.takes_over(&token, &request.name, host.as_slice()).await?;
-        let has_no_address = |state: &State| matches!(state.hosts().holder_of(role, &request.name), Some((None, _)));
+        let has_no_address = |state: &State| matches!(state.nodes().holder_of(role, &request.name), Some((None, _)));
         let of_server = |it: &&JoinToken| it.part == ProcessRole::Sds;
         let fault_set =
             self.mdm.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
@@ -185,7 +185,7 @@ impl JoiningService {
     pub(super) async fn takes_over(&self, token: &JoinToken, name: &str, hosts: &[&str]) -> Result<bool, Status> {
         let is_same = |one: &str, other: &str| one.trim_matches(['[', ']']) == other.trim_matches(['[', ']']);
         let is_active = self.mdm.read_local(|state| {
-            let (host, is_active) = state.hosts().holder_of(token.part, name)?;
+            let (host, is_active) = state.nodes().holder_of(token.part, name)?;
             let applies = token.used.is_none() && is_invitation(state, (token.id, token.hash));
             (applies && host.is_none_or(|host| hosts.iter().any(|own| is_same(own, host)))).then_some(is_active)
         });

@@ -136,7 +136,7 @@ impl Joining for JoiningService {
         let secret = self.parse_join_secret(call, &request.token)?;
         let token = self.admitting_token(call, &secret, role, &request.public_key)?;
         // A token for a client that was active already was made with `replace`.
-        let since = self.mdm.read_local(|state| state.hosts().active_client_since(&token.name));
+        let since = self.mdm.read_local(|state| state.nodes().active_client_since(&token.name));
         if role == ProcessRole::Sdc && token.used.is_none() && since.is_some_and(|since| since.get() > token.id.0) {
             return Err(name_is_held(&token.name));
         }
@@ -409,7 +409,7 @@ fn project_of_token(state: &State, own: &str, request: &pb::CreateJoinTokenReque
     let candidates = [request.project.clone(), own.to_owned(), replaced.unwrap_or_default()];
     let project = candidates.into_iter().find(|project| !project.is_empty()).unwrap_or_default();
     // The state machine refuses a client of another project in any case.
-    let is_held = |holder: &Sdc| holder.project == project && state.hosts().active_client_since(&holder.name).is_some();
+    let is_held = |holder: &Sdc| holder.project == project && state.nodes().active_client_since(&holder.name).is_some();
     if !request.replace && holder.is_some_and(is_held) { Err(name_is_held(&request.name)) } else { Ok(project) }
 }
 

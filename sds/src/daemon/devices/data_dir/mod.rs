@@ -164,7 +164,7 @@ fn has_rows_in_database(superblock: &Superblock) -> bool {
     !superblock.self_contained && superblock.device != DeviceId(0) && !superblock.reinitialized
 }
 
-/// Fails every call. That refuses a device which needs the database, and only costs the others their witness.
+/// Fails every call. That refuses a device which needs the database, and only costs the others their progress copy.
 struct NoDatabase(MetaError);
 
 impl MetaStore for NoDatabase {

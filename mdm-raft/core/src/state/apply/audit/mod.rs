@@ -292,7 +292,7 @@ impl feature::Audit {
             Body::NoteBadTokens(note) => self.auth().rejected_tokens_event(note)?,
             Body::RecordMdms(record) => feature::Admin::record_mdms_event(record),
             Body::ChangeAlerts(changes) => feature::Alerts::change_alerts_event(changes)?,
-            Body::ChangeNode(change) => feature::Hosts::change_node_event(change)?,
+            Body::ChangeNode(change) => feature::Nodes::change_node_event(change)?,
             Body::RemoveConsole(remove) => AuditEvent::new("mgmt.remove", format!("mgmt {}", remove.name), "removed"),
             Body::EndRecovery(end) => self.end_recovery_event(end),
             Body::BeginContentChecks(_) => self.verification().begin_content_checks_event()?,

@@ -47,7 +47,7 @@ impl feature::Audit {
         let name = match kind {
             proto::Kind::Sds => self.sds(SdsId(id)).map(|sds| sds.name.clone()),
             proto::Kind::Sdc => self.sdc(SdcId(id)).map(|sdc| sdc.name.clone()),
-            _ => self.all_nodes().find(|node| node.component.id == id).map(|node| node.name.clone()),
+            _ => self.control_daemons().find(|daemon| daemon.component.id == id).map(|daemon| daemon.name.clone()),
         };
         name.unwrap_or_else(|| format!("#{id}"))
     }

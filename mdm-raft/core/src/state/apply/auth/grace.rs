@@ -36,8 +36,8 @@ impl feature::Auth {
         in_force != wanted && terms.len() < MAX_GRACE_TERMS && !self.is_recovering()
     }
 
-    /// Returns the name of a witness, or `id:N` if it was removed.
-    pub fn witness_name(&self, id: SdsId) -> String {
+    /// Returns the name of an attester, or `id:N` if it was removed.
+    pub fn attester_name(&self, id: SdsId) -> String {
         self.sds(id).map_or_else(|| pflex_proto::id_in_place_of_name::by_id(id.get()), |sds| sds.name.clone())
     }
 
@@ -56,7 +56,7 @@ impl feature::Auth {
     }
 
     pub(in crate::state::apply) fn confirm_off_event(&self, confirm: &proto::ConfirmOff) -> AuditEvent {
-        let names = Vec::from_iter(confirm.sds_ids.iter().map(|id| self.witness_name(SdsId(*id))));
+        let names = Vec::from_iter(confirm.sds_ids.iter().map(|id| self.attester_name(SdsId(*id))));
         let what = format!("{} confirmed to be switched off, so fencing waits for no grace there", names.join(", "));
         AuditEvent::new("sds.confirm-off", "cluster", what).with_severity(Severity::Warning)
     }

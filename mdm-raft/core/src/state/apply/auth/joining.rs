@@ -202,7 +202,7 @@ impl feature::Auth {
     /// then gets a new certificate. A name chosen by the process must be new, or any token could impersonate any
     /// component. The leader makes an exception for invitations, which give full control anyway.
     fn join_as_component(&mut self, token: &JoinToken, join: &proto::Join) -> Result<u64, CommandRejection> {
-        if join.takes_over && self.hosts().holder_of(token.part, &join.name).is_some_and(|(_, is_active)| is_active) {
+        if join.takes_over && self.nodes().holder_of(token.part, &join.name).is_some_and(|(_, is_active)| is_active) {
             let object = format!("{} {}", token.part, join.name);
             return Err(CommandRejection::new(ErrorCode::AlreadyExists, object, "it is active, and keeps its name"));
         }

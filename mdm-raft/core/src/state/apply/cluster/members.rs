@@ -79,11 +79,12 @@ impl feature::Admin {
         if !record.spares.is_empty() {
             self.audit_mut().put_event(context, Self::record_mdms_event(record));
         }
-        self.hosts_mut().change_mdm_hosts(&record.removed, |host| *host = MdmHost::default());
+        self.nodes_mut().change_mdm_nodes(&record.removed, |host| *host = MdmHost::default());
         for id in &record.removed {
             let name = format!("mdm{id}");
-            let registered = self.nodes.values().find(|node| node.component.kind == Kind::Mdm && node.name == name);
-            if let Some(component) = registered.map(|node| node.component) {
+            let registered =
+                self.control_daemons.values().find(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
+            if let Some(component) = registered.map(|daemon| daemon.component) {
                 self.topology_mut().remove_component_rows(component);
             }
         }

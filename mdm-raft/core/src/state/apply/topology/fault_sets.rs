@@ -67,7 +67,7 @@ impl feature::Topology {
             let what = format!("it contains server {}; remove that first with `pflex sds remove`", sds.name);
             return Err(in_use("fault-set", name, what));
         }
-        if let Some((mdm, _)) = self.hosts().mdm_hosts().find(|(_, host)| host.fault_set_id == id.get()) {
+        if let Some((mdm, _)) = self.nodes().mdm_nodes().find(|(_, host)| host.fault_set_id == id.get()) {
             let what = format!("it contains MDM {mdm}; run `pflex node set mdm{mdm} --no-fault-set` first");
             return Err(in_use("fault-set", name, what));
         }

@@ -4,8 +4,8 @@ mod device_adoption;
 pub(super) mod device_registration;
 pub(super) mod device_reset;
 pub(super) mod fault_sets;
-mod hosts;
 pub(super) mod maintenance;
+mod nodes;
 mod pool_thresholds;
 pub(super) mod registration;
 
@@ -21,7 +21,10 @@ use crate::{
         erasure::{copies_of, first_min_in_sync, scheme_of},
         feature,
         limits::{MAX_COPIES, MAX_DOMAINS, MAX_PGS_PER_POOL, MAX_POOLS, MAX_SDCS, MAX_SDS},
-        model::{Component, Device, Domain, HistoryRow, Kind, Node, NodeMetadata, Pool, Sdc, Sds, Setting, Thresholds},
+        model::{
+            Component, ControlDaemon, Device, Domain, HistoryRow, Kind, NodeMetadata, Pool, Sdc, Sds, Setting,
+            Thresholds,
+        },
     },
 };
 
@@ -327,7 +330,7 @@ impl feature::Topology {
 
     /// Removes the node, health, host metadata and registration history of a deleted component.
     pub(in crate::state) fn remove_component_rows(&mut self, component: Component) {
-        self.remove::<Node>(component);
+        self.remove::<ControlDaemon>(component);
         self.health_mut().forget_component(component);
         self.remove::<NodeMetadata>(component);
         let history: Vec<_> = self

@@ -17,8 +17,8 @@ use crate::{
             validate::{self, not_found},
         },
         feature,
-        limits::{MAX_DEVICES_PER_SDS, MAX_NODES, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
-        model::{Component, HistoryRow, Kind, Node, NodeMetadata, Registration, Sdc, Sds, Status},
+        limits::{MAX_CONTROL_DAEMONS, MAX_DEVICES_PER_SDS, MAX_REGISTRATIONS, MAX_REGISTRATIONS_KEPT},
+        model::{Component, ControlDaemon, HistoryRow, Kind, NodeMetadata, Registration, Sdc, Sds, Status},
     },
 };
 
@@ -64,7 +64,7 @@ impl feature::Topology {
         match kind {
             Kind::Sds => self.register_sds(context, &name, registration, command),
             Kind::Sdc => self.register_sdc(context, &name, registration),
-            Kind::Mdm | Kind::Mgmt => self.register_node(context, kind, name, registration),
+            Kind::Mdm | Kind::Mgmt => self.register_control_daemon(context, kind, name, registration),
         }
         .inspect(|answer| {
             if let Answer::Registered(registered) = answer {
@@ -253,15 +253,21 @@ impl feature::Topology {
         Ok(Answer::Registered(proto::Registered { id: id.get(), device_ids: Vec::new(), registrations }))
     }
 
-    fn register_node(&mut self, context: Context, kind: Kind, name: String, registration: Registration) -> Effect {
-        let known = self.nodes.values().find(|node| node.component.kind == kind && node.name == name);
+    fn register_control_daemon(
+        &mut self,
+        context: Context,
+        kind: Kind,
+        name: String,
+        registration: Registration,
+    ) -> Effect {
+        let known = self.control_daemons.values().find(|daemon| daemon.component.kind == kind && daemon.name == name);
         let (component, previous) = match known {
-            Some(node) => (node.component, Some(node.registration.clone())),
-            None if self.nodes.len() >= MAX_NODES => {
+            Some(daemon) => (daemon.component, Some(daemon.registration.clone())),
+            None if self.control_daemons.len() >= MAX_CONTROL_DAEMONS => {
                 return Err(CommandRejection::new(
                     ErrorCode::Limit,
                     format!("{kind} {name}"),
-                    format!("the limit of {MAX_NODES} registered MDMs and consoles is reached"),
+                    format!("the limit of {MAX_CONTROL_DAEMONS} registered MDMs and consoles is reached"),
                 ));
             }
             None => {
@@ -274,7 +280,7 @@ impl feature::Topology {
         };
         let registration = self.record_registration(component, previous.as_ref(), registration);
         let registrations = registration.count;
-        self.put(Node { component, name, registration });
+        self.put(ControlDaemon { component, name, registration });
         self.health_mut().record_status(context, component, Status::Active, "registered".to_owned());
         Ok(Answer::Registered(proto::Registered { id: component.id, device_ids: Vec::new(), registrations }))
     }

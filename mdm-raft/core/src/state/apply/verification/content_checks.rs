@@ -22,8 +22,8 @@ impl feature::Verification {
 
     /// Returns whether the MDM `name` last ran a release with content checks.
     pub fn is_mdm_upgraded(&self, name: &str) -> bool {
-        let node = self.all_nodes().find(|node| node.component.kind == Kind::Mdm && node.name == name);
-        node.is_some_and(|node| !predates_content_checks(&node.registration.version))
+        let daemon = self.control_daemons().find(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
+        daemon.is_some_and(|daemon| !predates_content_checks(&daemon.registration.version))
     }
 
     /// Returns why a server of `release` may not run, if so.

@@ -172,7 +172,7 @@ pub struct Component {
 
 /// A registered MDM or web console. These are discovered through the registry and are not in the cluster map.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
+pub struct ControlDaemon {
     /// The kind and id of the registered MDM or web console.
     pub component: Component,
     /// The name of the registered MDM or web console, unique per kind.

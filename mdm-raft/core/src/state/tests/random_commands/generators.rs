@@ -341,7 +341,7 @@ pub(super) fn next(rng: &mut ChaCha8Rng, world: &World, generator: &mut Generato
         17 => delete(proto::Object::Volume, &name(rng, "v", 6)),
         18 if rng.random_bool(0.1) => {
             let fault_set = if rng.random_bool(0.3) { String::new() } else { name(rng, "rack", 2) };
-            crate::state::tests::topology::hosts::move_server(rng.random_range(1..=5), &fault_set)
+            crate::state::tests::topology::nodes::move_server(rng.random_range(1..=5), &fault_set)
         }
         18 => match rng.random_range(0..16_u32) {
             0 => delete(proto::Object::Pool, "p"),

@@ -2,8 +2,8 @@
 
 mod device_adoption;
 pub(super) mod device_reset;
-pub(super) mod hosts;
 pub(super) mod maintenance;
+pub(super) mod nodes;
 pub(super) mod protected_maintenance;
 pub(super) mod registration;
 

@@ -92,7 +92,7 @@ fn mdms_and_consoles_register_by_name() {
         }));
         assert!(matches!(answer, Answer::Registered(r) if r.id == 1));
     }
-    assert_eq!(world.state.all_nodes().next().unwrap().registration.count, 2);
+    assert_eq!(world.state.control_daemons().next().unwrap().registration.count, 2);
     for (words, explained) in [("mdm mdm1", 1), ("mdm 1", 1), ("mdm 2", 0), ("mgmt 1", 0), ("1", 0)] {
         assert_eq!(world.why(words).len(), explained, "{words}");
     }

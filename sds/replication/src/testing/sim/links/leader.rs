@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_links::{Arbiter, Candidate, Layout, Node, Outcome, PROBE_TIMEOUT, PgShape, Probe, Schedule, State, plan};
+use pflex_links::{Arbiter, Candidate, Layout, LinkEnd, Outcome, PROBE_TIMEOUT, PgShape, Probe, Schedule, State, plan};
 use pflex_proto::ids::{DeviceId, PoolId, SdcId, SdsId};
 use pflex_testing::links::{Fault, Port, Site};
 
@@ -33,7 +33,7 @@ pub(crate) struct Links {
     period: (u64, u64),
     leader: Option<usize>,
     arbiter: Arbiter,
-    processes: BTreeMap<Node, Process>,
+    processes: BTreeMap<LinkEnd, Process>,
     /// `false` plants the behaviour of release 0.5.0.
     pub(super) is_planning: bool,
 }
@@ -43,15 +43,15 @@ struct Process {
     schedule: Schedule,
     lost: Vec<Probe>,
     /// When the last report was sent, and the bad links in it.
-    reported: (u64, Vec<(Node, State)>),
+    reported: (u64, Vec<(LinkEnd, State)>),
     cut_from_leader_until: u64,
 }
 
 impl Links {
     pub(super) fn new(site: Site, leader: usize, min_in_sync: usize) -> Self {
         let servers = || site.servers.iter().map(|host| (server(device(*host)), *host));
-        let clients = site.clients.iter().map(|host| (Node::Client(SdcId(*host as u32 + 1)), *host));
-        let process = |(node, host): (Node, usize)| {
+        let clients = site.clients.iter().map(|host| (LinkEnd::Client(SdcId(*host as u32 + 1)), *host));
+        let process = |(node, host): (LinkEnd, usize)| {
             let mut schedule = Schedule::new(host);
             let peers = servers().map(|(peer, _)| peer).filter(|peer| *peer != node);
             schedule.set_candidates(peers.map(|peer| Candidate { peer, life: 1, is_down: false, is_local: false }));
@@ -86,7 +86,7 @@ impl Links {
         if reaches(leader) { Some(0) } else { self.followers(leader).any(reaches).then_some(DETOUR) }
     }
 
-    fn report(&mut self, now: u64, node: Node) {
+    fn report(&mut self, now: u64, node: LinkEnd) {
         let process = self.processes.get_mut(&node).expect("a process");
         let time = Duration::from_nanos(now);
         process.reported = (now, process.schedule.trouble(time));
@@ -100,8 +100,8 @@ impl fmt::Display for Links {
     }
 }
 
-const fn server(device: DeviceId) -> Node {
-    Node::Server(SdsId(device.0))
+const fn server(device: DeviceId) -> LinkEnd {
+    LinkEnd::Server(SdsId(device.0))
 }
 
 impl World {
@@ -127,7 +127,7 @@ impl World {
         for (node, host) in links.processes.iter().map(|(node, it)| (*node, it.host)).collect::<Vec<_>>() {
             let cut_until = links.time_to_leader(host).map_or(until, |delay| now + delay.max(election));
             links.processes.get_mut(&node).expect("listed").cut_from_leader_until = cut_until;
-            if matches!(node, Node::Server(_)) {
+            if matches!(node, LinkEnd::Server(_)) {
                 self.nodes.get_mut(&device(host)).expect("a server").mdm_blocked_until = cut_until;
             }
         }
@@ -181,11 +181,11 @@ impl World {
         }
     }
 
-    fn probe(&mut self, links: &mut Links, node: Node) {
+    fn probe(&mut self, links: &mut Links, node: LinkEnd) {
         let now = Duration::from_nanos(self.now);
         let mut process = links.processes.remove(&node).expect("a process");
         for probe in process.schedule.take_due(now) {
-            let Node::Server(peer) = probe.peer else { continue };
+            let LinkEnd::Server(peer) = probe.peer else { continue };
             match self.rng.percent(links.loss(process.host, host(DeviceId(peer.0)), Port::Data)) {
                 true => process.lost.push(probe),
                 false => process.schedule.record(now, probe, Outcome::LargeAnswered(Duration::ZERO)),
@@ -238,7 +238,7 @@ impl World {
             let shape = PgShape { pool: pg.pool, replicas, in_sync, min_in_sync, holders, min_holders: 0 };
             *layout.pgs.entry(shape).or_default() += 1;
         }
-        let clients = self.clients.iter().map(|client| client.key.sdc).filter(|sdc| is_present(Node::Client(*sdc)));
+        let clients = self.clients.iter().map(|client| client.key.sdc).filter(|sdc| is_present(LinkEnd::Client(*sdc)));
         layout.clients.extend(clients.map(|sdc| (sdc, BTreeSet::from([PoolId(1)]))));
         layout
     }

@@ -1,6 +1,6 @@
-//! The hosts of a cluster, which the API calls nodes.
+//! The nodes of a cluster: its machines.
 //!
-//! A host has no row: it is the daemons that advertise one address. So every cluster has its hosts without a step by
+//! A node has no row: it is the daemons that advertise one address. So every cluster has its nodes without a step by
 //! the operator, and none outlives its daemons.
 
 use std::collections::BTreeMap;
@@ -20,10 +20,10 @@ use crate::{
 
 /// The daemons at one address.
 #[derive(Clone, Debug, Default)]
-pub struct Host {
+pub struct Node {
     /// That of its server, else its client, else its MDM, if there is only one.
     pub name: String,
-    /// Without a port. Empty for daemons on the loopback, whose host is known only by its host name.
+    /// Without a port. Empty for daemons on the loopback, whose node is known only by its host name.
     pub address: String,
     /// All its addresses if it has several networks, each as `HOST` or `HOST=USE`.
     pub networks: Vec<String>,
@@ -37,7 +37,7 @@ pub struct Host {
     pub is_in_maintenance: bool,
 }
 
-/// A process on a host.
+/// A process on a node.
 #[derive(Clone, Debug)]
 pub struct Daemon {
     /// What the process is.
@@ -52,7 +52,7 @@ pub struct Daemon {
     pub version: String,
 }
 
-impl Host {
+impl Node {
     /// Returns the daemons of one kind.
     pub fn daemons_of(&self, kind: Kind) -> impl Iterator<Item = &Daemon> {
         self.daemons.iter().filter(move |daemon| daemon.kind == kind)
@@ -71,7 +71,7 @@ impl Host {
         }
     }
 
-    /// Explains why the quorum could not do without this host now. Hosts in maintenance count as stopped.
+    /// Explains why the quorum could not do without this node now. Nodes in maintenance count as stopped.
     pub fn describe_quorum_need(&self, quorum: &Quorum) -> Option<String> {
         let is_away = |member: &Member| !member.is_up() || member.is_in_maintenance;
         let own: Vec<_> = quorum.voters().filter(|member| self.runs(member.id)).map(Member::name).collect();
@@ -114,9 +114,9 @@ impl Host {
     }
 }
 
-impl feature::Hosts {
-    /// Returns all hosts. A daemon that has never started, or a client without ports, is on none.
-    pub fn all(&self, quorum: &Quorum) -> Vec<Host> {
+impl feature::Nodes {
+    /// Returns all nodes. A daemon that has never started, or a client without ports, is on none.
+    pub fn all(&self, quorum: &Quorum) -> Vec<Node> {
         let unregistered = Registration::default();
         let mut found: Vec<(&str, &Registration, Daemon)> = Vec::new();
         let daemon = |kind, id, name: &str, is_active, registration: &Registration| Daemon {
@@ -131,7 +131,7 @@ impl feature::Hosts {
         }
         for member in &quorum.members {
             let name = member.name();
-            let row = self.all_nodes().find(|node| node.component.kind == Kind::Mdm && node.name == name);
+            let row = self.control_daemons().find(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
             let it = row.map_or(&unregistered, |row| &row.registration);
             found.push((
                 &member.node.api_address,
@@ -143,40 +143,40 @@ impl feature::Hosts {
             let is_active = self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() });
             found.push((&it.addresses.control, it, daemon(Kind::Sdc, sdc.id.get().into(), &sdc.name, is_active, it)));
         }
-        for node in self.all_nodes().filter(|node| node.component.kind == Kind::Mgmt) {
-            let it = &node.registration;
-            let is_active = self.is_active(node.component);
-            let console = daemon(Kind::Mgmt, node.component.id.into(), &node.name, is_active, it);
+        for row in self.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mgmt) {
+            let it = &row.registration;
+            let is_active = self.is_active(row.component);
+            let console = daemon(Kind::Mgmt, row.component.id.into(), &row.name, is_active, it);
             found.push((&it.addresses.api, it, console));
         }
         found.retain(|(address, ..)| !address.is_empty());
 
-        // A console or a client may listen on the loopback only. Its host name places it, unless hosts share that.
+        // A console or a client may listen on the loopback only. Its host name places it, unless nodes share that.
         let mut by_host_name: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-        for (host, registration) in found.iter().filter_map(|(address, it, _)| Some((remote_host(address)?, it))) {
-            let known = by_host_name.entry(&registration.host_name).or_insert(Some(host));
-            *known = known.filter(|known| *known == host);
+        for (node, registration) in found.iter().filter_map(|(address, it, _)| Some((remote_host(address)?, it))) {
+            let known = by_host_name.entry(&registration.host_name).or_insert(Some(node));
+            *known = known.filter(|known| *known == node);
         }
-        let mut hosts: BTreeMap<(&str, &str), Host> = BTreeMap::new();
+        let mut nodes: BTreeMap<(&str, &str), Node> = BTreeMap::new();
         for (address, Registration { host_name, networks, .. }, daemon) in found {
             let address = remote_host(address).or_else(|| *by_host_name.get(host_name.as_str())?);
-            let host = hosts.entry(address.map_or(("", host_name), |address| (address, ""))).or_default();
-            address.unwrap_or_default().clone_into(&mut host.address);
-            if host.host_name.is_empty() {
-                host.host_name.clone_from(host_name);
+            let node = nodes.entry(address.map_or(("", host_name), |address| (address, ""))).or_default();
+            address.unwrap_or_default().clone_into(&mut node.address);
+            if node.host_name.is_empty() {
+                node.host_name.clone_from(host_name);
             }
-            if host.networks.is_empty() {
-                host.networks.clone_from(networks);
+            if node.networks.is_empty() {
+                node.networks.clone_from(networks);
             }
             let server = self.sds(SdsId(daemon.id as u32)).filter(|_| daemon.kind == Kind::Sds);
             let member = quorum.member(MdmId(daemon.id)).filter(|_| daemon.kind == Kind::Mdm);
-            host.fault_set =
-                host.fault_set.or(server.and_then(|sds| sds.fault_set)).or(member.and_then(|it| it.fault_set));
-            host.is_in_maintenance |=
+            node.fault_set =
+                node.fault_set.or(server.and_then(|sds| sds.fault_set)).or(member.and_then(|it| it.fault_set));
+            node.is_in_maintenance |=
                 server.is_some_and(|sds| sds.maintenance.is_some()) || member.is_some_and(|it| it.is_in_maintenance);
-            host.daemons.push(daemon);
+            node.daemons.push(daemon);
         }
-        hosts.into_values().map(|host| Host { name: host.own_name(), ..host }).collect()
+        nodes.into_values().map(|node| Node { name: node.own_name(), ..node }).collect()
     }
 
     /// Returns the servers and then the MDMs that have registered several networks.
@@ -189,27 +189,27 @@ impl feature::Hosts {
         let servers = self
             .all_sds()
             .filter_map(|sds| Some((Component { kind: Kind::Sds, id: sds.id.get() }, sds.registration.as_ref()?)));
-        let mdms = self.all_nodes().filter(|node| node.component.kind == Kind::Mdm);
-        servers.chain(mdms.map(|node| (node.component, &node.registration)))
+        let mdms = self.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mdm);
+        servers.chain(mdms.map(|daemon| (daemon.component, &daemon.registration)))
     }
 
-    /// Returns the hosts with this name or address, or else those with a daemon of this name.
-    pub fn named(&self, quorum: &Quorum, name: &str) -> Vec<Host> {
+    /// Returns the nodes with this name or address, or else those with a daemon of this name.
+    pub fn named(&self, quorum: &Quorum, name: &str) -> Vec<Node> {
         let (mut named, mut others): (Vec<_>, Vec<_>) =
-            self.all(quorum).into_iter().partition(|host| host.name == name || host.address == name);
+            self.all(quorum).into_iter().partition(|node| node.name == name || node.address == name);
         if named.is_empty() {
-            others.retain(|host| host.daemons.iter().any(|daemon| daemon.name == name));
+            others.retain(|node| node.daemons.iter().any(|daemon| daemon.name == name));
             named = others;
         }
         named
     }
 
-    /// Adds to a member what is known of its host.
+    /// Adds to a member what is known of its node.
     pub fn locate(&self, member: &mut Member) {
-        let own = self.mdm_hosts().find(|(id, _)| *id == member.id).map(|(_, host)| host).unwrap_or_default();
-        let host = remote_host(&member.node.api_address);
+        let own = self.mdm_nodes().find(|(id, _)| *id == member.id).map(|(_, node)| node).unwrap_or_default();
+        let node = remote_host(&member.node.api_address);
         let is_notable = |sds: &&Sds| sds.fault_set.is_some() || sds.maintenance.is_some();
-        let servers = || self.all_sds().filter(is_notable).filter(|sds| host.is_some() && host_of(sds) == host);
+        let servers = || self.all_sds().filter(is_notable).filter(|sds| node.is_some() && host_of(sds) == node);
         let own_set = self.fault_set(FaultSetId(own.fault_set_id)).map(|set| set.id);
         member.fault_set = servers().find_map(|sds| sds.fault_set).or(own_set);
         member.is_in_maintenance = own.maintenance || servers().any(|sds| sds.maintenance.is_some());
@@ -220,33 +220,33 @@ impl feature::Hosts {
     pub fn in_maintenance(&self) -> proto::Daemons {
         proto::Daemons {
             sds_ids: self.all_sds().filter(|sds| sds.maintenance.is_some()).map(|sds| sds.id.get()).collect(),
-            mdm_ids: self.mdm_hosts().filter(|(_, host)| host.maintenance).map(|(id, _)| id.get()).collect(),
+            mdm_ids: self.mdm_nodes().filter(|(_, node)| node.maintenance).map(|(id, _)| id.get()).collect(),
         }
     }
 
-    /// Returns the host of the server or client with this name, and whether that is active. A holder that a restore
-    /// has taken from a catalog has no host until it registers.
+    /// Returns the node of the server or client with this name, and whether that is active. A holder that a restore
+    /// has taken from a catalog has no node until it registers.
     pub fn holder_of(&self, role: ProcessRole, name: &str) -> Option<(Option<&str>, bool)> {
-        let (registration, host, is_active) = match role {
+        let (registration, node, is_active) = match role {
             ProcessRole::Sds => self.sds_by_name(name).map(|sds| (&sds.registration, host_of(sds), sds.alive))?,
             ProcessRole::Sdc => {
                 let sdc = self.sdc_by_name(name).filter(|sdc| sdc.nvme_host.is_none())?;
-                let host = sdc.registration.as_ref().and_then(|it| remote_host(&it.addresses.control));
-                (&sdc.registration, host, self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() }))
+                let node = sdc.registration.as_ref().and_then(|it| remote_host(&it.addresses.control));
+                (&sdc.registration, node, self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() }))
             }
             ProcessRole::Mdm | ProcessRole::Mgmt => return None,
         };
         let is_restored = self.recovery().catalog_recovery().is_some()
             && registration.as_ref().is_none_or(|it| *it == Registration::default());
-        (host.is_some() || is_restored).then_some((host, is_active))
+        (node.is_some() || is_restored).then_some((node, is_active))
     }
 
-    pub(in crate::state) fn mdm_hosts(&self) -> impl Iterator<Item = (MdmId, MdmHost)> {
-        let hosts = match self.config.get(ConfigKey::MdmHosts) {
-            Some(ConfigRow::MdmHosts(hosts)) => Some(hosts),
+    pub(in crate::state) fn mdm_nodes(&self) -> impl Iterator<Item = (MdmId, MdmHost)> {
+        let nodes = match self.config.get(ConfigKey::MdmHosts) {
+            Some(ConfigRow::MdmHosts(nodes)) => Some(nodes),
             _ => None,
         };
-        hosts.into_iter().flatten().map(|(id, host)| (*id, *host))
+        nodes.into_iter().flatten().map(|(id, node)| (*id, *node))
     }
 
     /// Returns the revision since which the client daemon of this name has been active; `None` if it is not.
@@ -260,10 +260,10 @@ impl feature::Hosts {
     }
 }
 
-/// Returns the host of an address, or `None` for the loopback: a local test cluster need not survive a host failure.
+/// Returns the node of an address, or `None` for the loopback: a local test cluster need not survive a node failure.
 pub fn remote_host(address: &str) -> Option<&str> {
-    let host = address.rsplit_once(':')?.0;
-    (!host.starts_with("127.") && !["localhost", "[::1]", "0.0.0.0", "[::]"].contains(&host)).then_some(host)
+    let node = address.rsplit_once(':')?.0;
+    (!node.starts_with("127.") && !["localhost", "[::1]", "0.0.0.0", "[::]"].contains(&node)).then_some(node)
 }
 
 fn host_of(sds: &Sds) -> Option<&str> {

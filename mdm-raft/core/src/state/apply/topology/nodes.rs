@@ -1,4 +1,4 @@
-//! Changes to a whole host: its fault set, its role as a witness, and its maintenance.
+//! Changes to a whole node: its fault set, its role as a witness, and its maintenance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ impl Target<'_> {
     }
 }
 
-impl feature::Hosts {
+impl feature::Nodes {
     pub(in crate::state::apply) fn change_node(&mut self, context: Context, command: &proto::ChangeNode) -> Effect {
         let name = validate::text("node", "name", &command.name)?;
         let daemons = command.daemons.clone().unwrap_or_default();
@@ -42,14 +42,14 @@ impl feature::Hosts {
         match &command.change {
             Some(Change::FaultSet(set)) => self.set_fault_set(&target, set)?,
             Some(Change::Witness(true)) if target.mdms.is_empty() => return Err(target.refusal("it runs no MDM")),
-            Some(Change::Witness(witness)) => self.change_mdm_hosts(target.mdms, |host| host.witness = *witness),
+            Some(Change::Witness(witness)) => self.change_mdm_nodes(target.mdms, |node| node.witness = *witness),
             Some(Change::EnterMaintenance(seen)) => self.enter_maintenance(context, &target, seen)?,
             Some(Change::ExitMaintenance(_)) => {
                 for sds in target.servers.iter().filter(|sds| sds.maintenance.is_some() || sds.protected.is_some()) {
                     self.topology_mut()
                         .exit_maintenance(context, &proto::ExitMaintenance { name: sds.name.clone() })?;
                 }
-                self.change_mdm_hosts(target.mdms, |host| host.maintenance = false);
+                self.change_mdm_nodes(target.mdms, |node| node.maintenance = false);
             }
             None => return Err(validate::invalid(format!("node {name}"), "the command changes nothing")),
         }
@@ -69,15 +69,15 @@ impl feature::Hosts {
     }
 
     /// Writes no row unless something changes, because older MDMs apply the removal of a member too.
-    pub(in crate::state::apply) fn change_mdm_hosts(&mut self, ids: &[u64], change: impl Fn(&mut MdmHost)) {
-        let before: BTreeMap<_, _> = self.mdm_hosts().collect();
-        let mut hosts = before.clone();
-        ids.iter().for_each(|id| change(hosts.entry(MdmId(*id)).or_default()));
-        hosts.retain(|_, host| *host != MdmHost::default());
-        match hosts {
+    pub(in crate::state::apply) fn change_mdm_nodes(&mut self, ids: &[u64], change: impl Fn(&mut MdmHost)) {
+        let before: BTreeMap<_, _> = self.mdm_nodes().collect();
+        let mut nodes = before.clone();
+        ids.iter().for_each(|id| change(nodes.entry(MdmId(*id)).or_default()));
+        nodes.retain(|_, node| *node != MdmHost::default());
+        match nodes {
             same if same == before => {}
             none if none.is_empty() => drop(self.remove::<ConfigRow>(ConfigKey::MdmHosts)),
-            hosts => self.put(ConfigRow::MdmHosts(hosts)),
+            nodes => self.put(ConfigRow::MdmHosts(nodes)),
         }
     }
 
@@ -95,7 +95,7 @@ impl feature::Hosts {
             return Err(target.refusal("another node has just entered maintenance; try again"));
         }
         match target.servers.as_slice() {
-            [] => self.change_mdm_hosts(target.mdms, |host| host.maintenance = true),
+            [] => self.change_mdm_nodes(target.mdms, |node| node.maintenance = true),
             [sds] => {
                 let enter = proto::EnterMaintenance { name: sds.name.clone(), ..Default::default() };
                 self.topology_mut().enter_maintenance(context, &enter)?;
@@ -135,7 +135,7 @@ impl feature::Hosts {
             }
             Some(self.topology_mut().fault_set_or_new(domain, name)?)
         };
-        self.change_mdm_hosts(target.mdms, |host| host.fault_set_id = set.map_or(0, FaultSetId::get));
+        self.change_mdm_nodes(target.mdms, |node| node.fault_set_id = set.map_or(0, FaultSetId::get));
         if target.servers.iter().any(|sds| sds.fault_set != set) {
             ids.iter().for_each(|id| self.update::<Sds>(*id, |sds| sds.fault_set = set));
             // In pools with data, the planner separates the replicas that now share the fault set.

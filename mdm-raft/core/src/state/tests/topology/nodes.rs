@@ -1,4 +1,4 @@
-//! Tests of whole hosts. Host N has the address 10.0.0.N, server `sN` and MDM N.
+//! Tests of whole nodes. Node N has the address 10.0.0.N, server `sN` and MDM N.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::{
     planner::primary_balance::BalancerState,
     quorum::{MemberState::Up, Quorum},
     state::{
-        Host, PgState,
+        Node, PgState,
         tests::{
             auth::joining::{create_ca, create_join_token, join},
             rebuild::jobs::complete_all_resyncs,
@@ -38,18 +38,18 @@ pub(in crate::state::tests) fn move_server(id: u32, fault_set: &str) -> Body {
 
 fn quorum(world: &World, voters: usize) -> Quorum {
     let mut quorum = Quorum::sample(&vec![Up; voters], &[]);
-    quorum.members.iter_mut().for_each(|member| world.state.hosts().locate(member));
+    quorum.members.iter_mut().for_each(|member| world.state.nodes().locate(member));
     quorum
 }
 
-fn node(world: &World, voters: usize, number: u8) -> Host {
-    world.state.hosts().named(&quorum(world, voters), &format!("10.0.0.{number}")).remove(0)
+fn node(world: &World, voters: usize, number: u8) -> Node {
+    world.state.nodes().named(&quorum(world, voters), &format!("10.0.0.{number}")).remove(0)
 }
 
-fn change(host: &Host, change: Change) -> Body {
+fn change(node: &Node, change: Change) -> Body {
     Body::ChangeNode(proto::ChangeNode {
-        name: host.name.clone(),
-        daemons: Some(host.for_command()),
+        name: node.name.clone(),
+        daemons: Some(node.for_command()),
         change: Some(change),
     })
 }
@@ -79,16 +79,16 @@ fn daemons_form_hosts_by_address_and_those_on_the_loopback_by_host_name() {
             ..Default::default()
         }));
     }
-    let hosts = world.state.hosts();
+    let nodes = world.state.nodes();
     let quorum = quorum(&world, 3);
-    let describe = |host: &Host| {
-        let daemons: Vec<_> = host.daemons.iter().map(|daemon| daemon.name.as_str()).collect();
-        format!("{}@{}: {}", host.name, host.address, daemons.join(" "))
+    let describe = |node: &Node| {
+        let daemons: Vec<_> = node.daemons.iter().map(|daemon| daemon.name.as_str()).collect();
+        format!("{}@{}: {}", node.name, node.address, daemons.join(" "))
     };
-    let all: Vec<_> = hosts.all(&quorum).iter().map(describe).collect();
+    let all: Vec<_> = nodes.all(&quorum).iter().map(describe).collect();
     assert_eq!(all, ["far@: far", "s1@10.0.0.1: s1 mdm1", "s2@10.0.0.2: s2 mdm2 near", "mdm3@10.0.0.3: mdm3"]);
     for name in ["s2", "10.0.0.2", "mdm2", "near"] {
-        assert_eq!(Vec::from_iter(hosts.named(&quorum, name).iter().map(describe)), all[2..3]);
+        assert_eq!(Vec::from_iter(nodes.named(&quorum, name).iter().map(describe)), all[2..3]);
     }
 }
 
@@ -105,7 +105,7 @@ fn a_voter_at_another_address_of_a_machine_needs_its_own_turn() {
     let split = |world: &World| {
         let mut quorum = quorum(world, 3);
         quorum.members[2].node.api_address = "10.1.0.4:8001".into();
-        let all = world.state.hosts().all(&quorum);
+        let all = world.state.nodes().all(&quorum);
         node(world, 3, 4).voter_at_other_address(&all, &quorum).cloned()
     };
     let voter = split(&world).unwrap();
@@ -204,11 +204,11 @@ fn the_hosts_in_maintenance_can_all_stop_at_once() {
         let mut world = with_volume(servers);
         let mut pending = Vec::new();
         for _ in 0..60 {
-            let host = node(&world, voters, random.random_range(1..=servers.max(voters as u8)));
+            let picked = node(&world, voters, random.random_range(1..=servers.max(voters as u8)));
             match random.random_range(0..5) {
-                0 => drop(world.ok(change(&host, Change::ExitMaintenance(true)))),
-                1 | 2 if host.describe_quorum_need(&quorum(&world, voters)).is_none() => {
-                    pending.push(change(&host, Change::EnterMaintenance(world.state.hosts().in_maintenance())));
+                0 => drop(world.ok(change(&picked, Change::ExitMaintenance(true)))),
+                1 | 2 if picked.describe_quorum_need(&quorum(&world, voters)).is_none() => {
+                    pending.push(change(&picked, Change::EnterMaintenance(world.state.nodes().in_maintenance())));
                 }
                 _ if pending.is_empty() => {}
                 _ => {
@@ -255,5 +255,5 @@ fn a_servers_networks_are_bounded_and_survive_a_restart() {
     };
     assert_refused(&mut world, register(&all), "addresses of one host");
     world.ok(register(&all[..4]));
-    assert_eq!(world.reloaded().hosts().with_networks().next().unwrap().1.networks, all[..4]);
+    assert_eq!(world.reloaded().nodes().with_networks().next().unwrap().1.networks, all[..4]);
 }

@@ -6,7 +6,7 @@ use super::{
     proto,
     topology::registration,
 };
-use crate::state::model::{Component, HistoryRow, Kind, Node};
+use crate::state::model::{Component, ControlDaemon, HistoryRow, Kind};
 
 pub(super) fn kind_of(code: u32) -> Result<Kind, RowError> {
     Kind::from_code(code).ok_or_else(|| invalid_field("component kind", code))
@@ -23,7 +23,7 @@ impl KeyPart for Component {
     }
 }
 
-impl Row for Node {
+impl Row for ControlDaemon {
     keyed!(ClusterNodes, Component, |row| row.component);
 
     fn encode(&self) -> Vec<u8> {

@@ -16,12 +16,12 @@ const HOLD: Duration = Duration::from_secs(30);
 /// Clients renew their tokens at an age of about 15 s, so each has this long to live when an outage begins.
 const TOKEN_LIFE_LEFT: Duration = Duration::from_secs(40);
 /// A permit rests only on attestations with at least this much of their lease left, so that it does not lapse just
-/// because one witness has died.
+/// because one attester has died.
 const MIN_LEASE_LEFT: Duration = Duration::from_secs(3);
 
 /// One server process's knowledge of the grace.
 #[derive(Debug)]
-pub struct Witness {
+pub struct Attester {
     own: SdsId,
     generation: ClusterGeneration,
     terms: Terms,
@@ -69,8 +69,8 @@ pub struct Outage {
     pub is_attested: bool,
 }
 
-impl Witness {
-    /// Creates the witness of a process that has not heard from a leader, and so attests nothing.
+impl Attester {
+    /// Creates the attester of a process that has not heard from a leader, and so attests nothing.
     pub fn new(own: SdsId, generation: ClusterGeneration) -> Self {
         Self { own, generation, terms: Terms::default(), contact: None, heard: BTreeMap::new(), attested: None }
     }
@@ -90,7 +90,7 @@ impl Witness {
             contact.held_until = contact.newest;
         }
         if has_new_terms {
-            self.heard.retain(|peer, _| terms.witnesses.contains(peer));
+            self.heard.retain(|peer, _| terms.attesters.contains(peer));
             self.terms = terms;
         }
     }
@@ -111,13 +111,13 @@ impl Witness {
 
     /// Returns the servers that an outage would make this one ask.
     pub fn peers(&self) -> Vec<SdsId> {
-        let witnesses = self.terms.witnesses.iter().copied().filter(|_| !self.terms.length.is_zero());
-        witnesses.filter(|peer| *peer != self.own).collect()
+        let attesters = self.terms.attesters.iter().copied().filter(|_| !self.terms.length.is_zero());
+        attesters.filter(|peer| *peer != self.own).collect()
     }
 
     /// Records a peer's answer to a request that was sent at `asked`.
     pub fn record(&mut self, peer: SdsId, attestation: Attestation, asked: MonotonicTime) {
-        if self.terms.witnesses.contains(&peer) && self.heard.get(&peer).is_none_or(|(_, before)| *before < asked) {
+        if self.terms.attesters.contains(&peer) && self.heard.get(&peer).is_none_or(|(_, before)| *before < asked) {
             self.heard.insert(peer, (attestation, asked));
         }
     }
@@ -129,10 +129,10 @@ impl Witness {
         let counts = |(it, asked): &(Attestation, MonotonicTime)| {
             it.generation == own.generation && it.terms <= own.terms && now.since(*asked) + MIN_LEASE_LEFT <= LEASE
         };
-        let own_vote = self.terms.witnesses.contains(&self.own).then_some((own, now));
+        let own_vote = self.terms.attesters.contains(&self.own).then_some((own, now));
         let mut votes = Vec::from_iter(self.heard.values().copied().chain(own_vote).filter(counts));
         votes.sort_by_key(|(it, _)| it.expired);
-        if let Some(majority @ [.., (highest, _)]) = votes.get(..=self.terms.witnesses.len() / 2) {
+        if let Some(majority @ [.., (highest, _)]) = votes.get(..=self.terms.attesters.len() / 2) {
             self.attested = majority.iter().map(|(_, asked)| (highest.expired, *asked)).min();
         }
         let (expired, attested_at) = self.attested.unzip();
