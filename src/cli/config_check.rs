@@ -5,11 +5,14 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use crate::{
-    daemon::{Role, config_check::check},
-    error::{Exit, Failure},
-    global_options::Options,
+    args::options::Options,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+    },
+    daemon::config_check::check,
     output::{self, Document, Format, Record},
-    read_text_file,
 };
 
 #[derive(Subcommand, Debug)]
@@ -38,7 +41,7 @@ pub(super) fn run(verb: Verb, options: &Options) -> Result<Exit, Failure> {
     let mut lines = String::new();
     let mut rows = Vec::new();
     for path in &files {
-        let (role, problems) = check(path, &read_text_file::read("configuration", path)?, role);
+        let (role, problems) = check(path, &text_file::read("configuration", path)?, role);
         let file = path.display().to_string();
         for problem in &problems {
             let severity = if problem.is_warning { "warning" } else { "error" };

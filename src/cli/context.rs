@@ -3,10 +3,10 @@
 use clap::Subcommand;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 
-use super::{CommandEnv, shared::watch_and_stale_flags::WatchArgs};
+use super::{CommandEnv, shared::view::WatchArgs};
 use crate::{
-    contexts_and_cluster_selection::{self, ContextFile},
-    error::Failure,
+    base::error::Failure,
+    connection::contexts::{self, ContextFile},
     output::{Document, Record},
 };
 
@@ -27,7 +27,7 @@ pub(super) enum Verb {
 }
 
 pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
-    let path = contexts_and_cluster_selection::path()?;
+    let path = contexts::path()?;
     match verb {
         Verb::List { watch } => {
             watch.repeat(async || env.print(&Document::List("contexts", records(&ContextFile::load(&path)?)))).await?;
@@ -65,6 +65,6 @@ fn without_credentials(url: &str) -> String {
 }
 
 fn candidates() -> Vec<CompletionCandidate> {
-    let file = contexts_and_cluster_selection::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
+    let file = contexts::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     file.contexts().map(|(name, _)| CompletionCandidate::new(name)).collect()
 }

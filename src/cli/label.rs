@@ -6,10 +6,10 @@ use clap::{Subcommand, ValueEnum};
 use pflex_admin::mdm_write;
 use pflex_proto::pb::{EntityKind, PropertiesRow, SetLabelsRequest};
 
-use super::{CommandEnv, shared::watch_and_stale_flags::ViewArgs};
+use super::{CommandEnv, shared::view::ViewArgs};
 use crate::{
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    connection::session::{Freshness, Session},
     output::{Document, Record},
 };
 

@@ -12,10 +12,14 @@ use pflex_proto::pb::{
     Addresses, ComponentKind, LogFilterRequest, ProcessLogFilterRequest, process_client::ProcessClient,
 };
 
-use super::{CommandEnv, Target, shared::id_to_name_lookup::list_all};
+use super::{CommandEnv, Target};
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::error::{Exit, Failure},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     output::{Document, Record, Value},
 };
 
@@ -85,7 +89,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
 }
 
 async fn processes(session: &Session) -> Result<Vec<Process>, Failure> {
-    let members = super::cluster::fetch_status(session, STALE).await?.members;
+    let members = fetch_status(session, STALE).await?.members;
     let process = |kind, name: String, addresses: Option<Addresses>, port: fn(Addresses) -> String| Process {
         kind,
         name,

@@ -5,10 +5,8 @@ use pflex_proto::pb::RemoveConsoleRequest;
 
 use super::{CommandEnv, Target};
 use crate::{
-    confirm::{ConfirmArgs, run_confirmed},
-    daemon::MgmtArgs,
-    error::Failure,
-    mdm_client::Session,
+    base::error::Failure, connection::session::Session, daemon::MgmtArgs, steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]

@@ -8,19 +8,18 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{expect_one, freshness, list_all, list_named},
-            watch_and_stale_flags::ViewArgs,
-        },
+    base::{
+        error::{Exit, Failure},
+        units::{parse_rate, parse_size},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    connection::{
+        lists::{expect_one, freshness, list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::{parse_rate, parse_size},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]

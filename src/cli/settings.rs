@@ -5,11 +5,10 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::input::{SettingValue, parse_setting};
 use pflex_proto::pb::{ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest};
 
-use super::{CommandEnv, shared::watch_and_stale_flags::ViewArgs};
+use super::{CommandEnv, shared::view::ViewArgs};
 use crate::{
-    error::Failure,
+    base::{error::Failure, units::print_note},
     output::{Document, Record},
-    units::print_note,
 };
 
 #[derive(Subcommand, Debug)]

@@ -6,7 +6,7 @@ use pflex_attach::Paths;
 use pflex_common::telemetry;
 
 use super::{io_flusher, run_until_stopped};
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// The arguments of `pflex attachd`.
 #[derive(clap::Args, Debug)]

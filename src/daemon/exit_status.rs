@@ -11,7 +11,7 @@ use pflex_mgmt::MgmtError;
 use pflex_sdc::daemon::SdcError;
 use pflex_sds::{daemon::SdsError, store::OpenError as DeviceError};
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// Formats a daemon's fatal error with all its causes, because a reader of its log cannot rerun it with `-v`.
 pub(super) fn fatal_error(who: &str, error: &(dyn Error + 'static)) -> Failure {

@@ -12,7 +12,7 @@ use pflex_sds::{daemon::MIN_SIZE_BYTES, device::attached_volume};
 use toml::Value;
 
 use super::{Role, Settings, config_check::unreachable_name};
-use crate::{
+use crate::base::{
     error::{Exit, Failure},
     units::format_size,
 };

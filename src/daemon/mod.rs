@@ -4,16 +4,15 @@
 //! flags, the pid file, logging, signals and the exit status.
 
 mod attachd;
+mod config;
 pub(crate) mod config_check;
+mod config_keys;
 mod exit_status;
 mod io_flusher;
+mod join;
 pub(crate) mod join_flags;
-mod join_with_token;
-mod legacy_config_keys;
-mod list_config_keys;
-mod load_config_with_overrides;
+mod legacy_keys;
 mod pid_file;
-mod roles_and_package_paths;
 mod systemd_notify;
 
 use std::{error::Error, os::unix::process::CommandExt as _, path::PathBuf, process::Command, time::Duration};
@@ -26,20 +25,22 @@ use pflex_common::{
 };
 
 use crate::{
-    error::{Exit, Failure},
-    mdm_and_context_flags::Target,
+    args::target::Target,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+    },
 };
 pub(crate) use attachd::{AttachdArgs, attachd};
+pub(crate) use config::{PID_FILE, Settings, set_certificate_dir};
 use exit_status::fatal_error;
-use join_with_token::{DeviceArgs, JoinArgs};
-pub(crate) use join_with_token::{JoinTarget, device_entry, make_private};
-pub(crate) use load_config_with_overrides::{PID_FILE, Settings, set_certificate_dir};
+use join::{DeviceArgs, JoinArgs};
+pub(crate) use join::{JoinTarget, device_entry, make_private};
 pub(crate) use pflex_credentials::{Certificates, RENEWAL_DUE};
 use pflex_mdm::daemon::{DaemonError, MdmConfig, MdmConfigFile};
 pub(crate) use pflex_mdm::daemon_ports::{MDM_API_PORT, MDM_RAFT_PORT};
 use pflex_mdm_raft::StoreError;
 pub(crate) use pid_file::{PidFile, RunningDaemon};
-pub(crate) use roles_and_package_paths::Role;
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -101,7 +102,7 @@ pub(crate) struct MgmtArgs {
 }
 
 pub(crate) fn mgmt(args: MgmtArgs, target: Target) -> Result<(), Failure> {
-    let args = join_with_token::join_if_needed(Role::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(Role::Mgmt, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_mgmt::ConfigFile>("mgmt", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     let file: pflex_mgmt::ConfigFile = settings.parse()?;
@@ -113,7 +114,7 @@ pub(crate) fn mgmt(args: MgmtArgs, target: Target) -> Result<(), Failure> {
 pub(crate) fn mdm(mut args: MdmArgs) -> Result<(), Failure> {
     args.join.spare = args.spare;
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(Role::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(Role::Mdm, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<MdmConfigFile>("mdm", &args, None)?;
     let (tls, running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
@@ -148,7 +149,7 @@ pub(crate) fn init_mdm(who: &str, file: MdmConfigFile) -> Result<(), Failure> {
 
 pub(crate) fn sds(args: SdsArgs, target: Target) -> Result<(), Failure> {
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(Role::Sds, args.daemon, &args.join, &args.devices)?;
+    let args = join::join_if_needed(Role::Sds, args.daemon, &args.join, &args.devices)?;
     let settings = Settings::load::<pflex_sds::daemon::ConfigFile>("sds", &args, target.mdm.clone())?;
     let (tls, _running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);
@@ -179,7 +180,7 @@ fn sds_config(settings: &Settings) -> Result<pflex_sds::daemon::SdsConfig, Failu
 
 pub(crate) fn sdc(args: SdcArgs, target: Target) -> Result<(), Failure> {
     let flusher = io_flusher::enable();
-    let args = join_with_token::join_if_needed(Role::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
+    let args = join::join_if_needed(Role::Sdc, args.daemon, &args.join, &DeviceArgs::default())?;
     let settings = Settings::load::<pflex_sdc::daemon::ConfigFile>("sdc", &args, target.mdm)?;
     let (tls, _running) = start(&args, &settings)?;
     io_flusher::log_failure(flusher);

@@ -16,7 +16,7 @@ use rustix::{
     process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal},
 };
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// How long to retry locking the pid file: another process that checks whether the daemon runs locks it briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(500);

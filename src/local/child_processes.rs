@@ -1,33 +1,17 @@
 //! The daemons that this `up` started: detached from its terminal, and monitored only until the cluster is healthy.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{Read as _, Seek as _, SeekFrom},
-    path::{Path, PathBuf},
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::{process::Child, time::Instant};
 
 use super::{
     cluster_file::ClusterFile,
     grafana,
-    names_dirs_ports::{Layout, Process},
+    layout::{Layout, Process},
 };
 use crate::{
+    base::error::{Exit, Failure},
     daemon::RunningDaemon,
-    error::{Exit, Failure},
+    host::process::{EXIT_WAIT, daemon_command, exit_of, last_error_line},
 };
-
-/// A daemon's log file larger than this is rotated at its next start; one old file is kept.
-const LOG_LIMIT_BYTES: u64 = 64 << 20;
-/// How long a just-killed daemon of a local cluster gets to exit before it counts as still running.
-pub(crate) const EXIT_WAIT: Duration = Duration::from_millis(150);
-/// How much of a log's tail is searched for the daemon's last error.
-const LOG_TAIL_BYTES: u64 = 16 << 10;
-/// The `PFLEX_*` variables that daemons inherit. All others are removed, so that they cannot override the configuration
-/// files.
-const INHERITED_VARIABLES: [&str; 5] =
-    ["PFLEX_LOG", "PFLEX_LOG_FORMAT", "PFLEX_METRICS_EVERY_VOLUME", "PFLEX_SEAL_AGE_MS", "PFLEX_TRACE_SLOW_MS"];
 
 /// A daemon that this run of `pflex up` started.
 struct ChildProcess {
@@ -145,27 +129,6 @@ impl Children {
     }
 }
 
-/// Returns the command that runs a detached daemon, and the offset in `log` at which its output begins.
-pub(crate) fn daemon_command(kind: &str, config: &Path, log: PathBuf) -> std::io::Result<(Command, u64)> {
-    let log = open_log(log)?;
-    let log_start = log.metadata()?.len();
-    let mut command = Command::new(std::env::current_exe()?);
-    remove_overrides(command.arg(kind).arg("--config").arg(config).arg("--detach"));
-    // A daemon must not keep a working directory that may be unmounted or removed.
-    command.current_dir("/").stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-    Ok((command, log_start))
-}
-
-/// Keeps this process's `PFLEX_*` variables from a daemon, except [`INHERITED_VARIABLES`].
-pub(crate) fn remove_overrides(command: &mut Command) {
-    for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if text.starts_with("PFLEX_") && !INHERITED_VARIABLES.contains(&&*text) {
-            command.env_remove(&name);
-        }
-    }
-}
-
 /// Finds a running daemon of the local cluster, even if this run of `pflex up` did not start it.
 pub(super) fn find(layout: &Layout, process: Process) -> Result<Option<RunningDaemon>, Failure> {
     RunningDaemon::find(&layout.pid_file(process))
@@ -190,55 +153,12 @@ pub(super) fn running_processes(layout: &Layout, processes: &[Process]) -> Resul
     Ok(alive)
 }
 
-pub(crate) fn open_log(path: PathBuf) -> std::io::Result<File> {
-    if fs::metadata(&path).is_ok_and(|metadata| metadata.len() > LOG_LIMIT_BYTES) {
-        fs::rename(&path, path.with_extension("old"))?;
-    }
-    OpenOptions::new().append(true).create(true).open(path)
-}
-
-/// The last error line after offset `start` of a daemon's log file, else its last line.
-pub(crate) fn last_error_line(path: &PathBuf, start: u64) -> Option<String> {
-    let mut file = File::open(path).ok()?;
-    let end = file.metadata().ok()?.len();
-    file.seek(SeekFrom::Start(start.max(end.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
-    let mut bytes = Vec::new();
-    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;
-    let text = String::from_utf8_lossy(&bytes).into_owned();
-    let lines = || text.lines().rev().map(str::trim).filter(|line| !line.is_empty());
-    let error = lines().find_map(|line| line.strip_prefix("error: "));
-    error.or_else(|| lines().next()).map(ToOwned::to_owned)
-}
-
-/// Passes a daemon's exit status on as that of `pflex up`; death by signal is `Failed`.
-pub(crate) fn exit_of(code: Option<i32>) -> Exit {
-    match code {
-        Some(2) => Exit::Usage,
-        Some(3) => Exit::NotFound,
-        Some(4) => Exit::Conflict,
-        Some(5) => Exit::NotAllowed,
-        Some(6) => Exit::Unreachable,
-        Some(7) => Exit::TimedOut,
-        Some(_) | None => Exit::Failed,
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::local::names_dirs_ports::{DirectoryNumbering, Kind};
+    use std::{fs, process::Command};
 
-    #[test]
-    fn the_last_error_line_comes_from_this_run() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("log");
-        let before = "INFO started\nerror: data port is taken\nINFO bye\n";
-        let after = "INFO again\n";
-        fs::write(&path, format!("{before}{after}")).unwrap();
-        assert_eq!(last_error_line(&path, 0).as_deref(), Some("data port is taken"));
-        assert_eq!(last_error_line(&path, before.len() as u64).as_deref(), Some("INFO again"));
-        assert_eq!(last_error_line(&dir.path().join("none"), 0), None);
-    }
+    use super::*;
+    use crate::local::layout::{DirectoryNumbering, Kind};
 
     /// Returns a stand-in for a daemon of `pflex up` that has exited with `status`.
     fn ended(process: Process, status: &str) -> ChildProcess {
@@ -264,12 +184,5 @@ mod tests {
         assert!(children.0.is_empty(), "it is somebody else's now");
         let broken = Children(vec![ended(process, "1")]).check(&layout).unwrap_err();
         assert_eq!(broken.exit(), Exit::Failed, "any other end is one");
-    }
-
-    #[test]
-    fn a_daemons_status_is_passed_on() {
-        assert_eq!(exit_of(Some(4)), Exit::Conflict);
-        assert_eq!(exit_of(None), Exit::Failed);
-        assert_eq!(exit_of(Some(0)), Exit::Failed, "ending at once is a failure, however politely");
     }
 }

@@ -37,10 +37,10 @@ use uuid::Uuid;
 
 use super::{
     grafana::Grafana,
-    names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
+    layout::{Counts, DirectoryNumbering, Kind, Layout, Process},
     startup_plan::Plan,
 };
-use crate::error::{Exit, Failure, one_line};
+use crate::base::error::{Exit, Failure, one_line};
 
 /// The name of the file that describes a local cluster, within the cluster's directory.
 pub(super) const FILE: &str = "cluster.toml";
@@ -220,7 +220,7 @@ impl ClusterFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::names_dirs_ports::Kind;
+    use crate::local::layout::Kind;
 
     fn sample_file() -> ClusterFile {
         let counts = Counts { mdm: 3, sds: 2, sdc: 1 };

@@ -14,11 +14,11 @@ use pflex_common::net::Endpoint;
 use super::{
     cluster_dir,
     cluster_file::{self, ClusterFile},
-    names_dirs_ports::Kind,
+    layout::Kind,
 };
 use crate::{
-    contexts_and_cluster_selection::{self, ContextFile, LOCAL},
-    error::Failure,
+    base::error::Failure,
+    connection::contexts::{self, ContextFile, LOCAL},
 };
 
 /// The context (named cluster) that `pflex up` made the default for commands, and the previous one if it differs.
@@ -89,7 +89,7 @@ pub(crate) fn directory_of(mdm: &[Endpoint]) -> Option<PathBuf> {
 
 /// Lists the clusters that `pflex up` created, found through the context file or in its default directory.
 pub(super) fn local_clusters() -> impl Iterator<Item = (PathBuf, ClusterFile)> {
-    let file = contexts_and_cluster_selection::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
+    let file = contexts::path().and_then(|path| ContextFile::load(&path)).unwrap_or_default();
     let named = file.names(|name, _| Path::new(name).is_absolute());
     let dirs: Vec<_> = named.into_iter().map(PathBuf::from).chain(cluster_dir(None).ok()).collect();
     dirs.into_iter().filter_map(|dir| Some((dir.clone(), ClusterFile::load(&dir).ok()??)))
@@ -118,8 +118,8 @@ mod tests {
 
     use super::*;
     use crate::{
-        contexts_and_cluster_selection::parse_members,
-        local::{names_dirs_ports::Counts, startup_plan::Plan},
+        connection::contexts::parse_members,
+        local::{layout::Counts, startup_plan::Plan},
     };
 
     fn mdm(list: &str) -> Vec<Endpoint> {

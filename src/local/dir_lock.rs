@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 const FILE: &str = "lock";
 

@@ -2,36 +2,26 @@
 //! the others need until the end. Each gets SIGTERM and a grace period, and is then killed with a message.
 
 use std::{
-    fmt::Display,
     fs,
     path::{Path, PathBuf},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
-use rustix::process::Signal;
-
 use super::{
-    child_processes, cluster_dir,
+    child_processes, clients, cluster_dir,
     cluster_file::{self, ClusterFile},
     context_names,
     dir_lock::DirLock,
-    find_clients,
-    names_dirs_ports::{Kind, Layout, Process},
+    layout::{Kind, Layout, Process},
 };
 use crate::{
-    confirm::{ConfirmArgs, confirm_local},
-    contexts_and_cluster_selection::{self, ContextFile},
-    daemon::RunningDaemon,
-    error::{Exit, Failure},
-    global_options::Options,
-    units::format_duration,
+    args::options::Options,
+    base::error::{Exit, Failure},
+    connection::contexts::{self, ContextFile},
+    host::process::{STOP_GRACE, terminate},
+    terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
-/// Time for all daemons of one kind to stop after SIGTERM: an SDC drains for 5 s, an SDS checkpoints, an MDM transfers
-/// leadership.
-pub(crate) const STOP_GRACE: Duration = Duration::from_secs(15);
-/// Time to wait after SIGKILL, which takes effect once the current system call ends.
-const KILL_WAIT: Duration = Duration::from_secs(5);
 /// The most attached volumes that one message names.
 const MAX_NAMED_PATHS: usize = 20;
 
@@ -96,7 +86,7 @@ pub(crate) fn down(args: DownArgs, options: &Options) -> Result<(), Failure> {
 fn check_attachments(layout: &Layout, cluster_file: &ClusterFile, wipe: bool, force: bool) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::io("start the runtime", error))?;
-    let attachments = runtime.block_on(find_clients::attachments(layout, cluster_file));
+    let attachments = runtime.block_on(clients::attachments(layout, cluster_file));
     let Some(first) = attachments.first() else { return Ok(()) };
     let named: Vec<_> = attachments.iter().take(MAX_NAMED_PATHS).map(|attachment| attachment.path.as_str()).collect();
     let paths = match attachments.len() - named.len() {
@@ -130,25 +120,6 @@ pub(super) fn stop(layout: &Layout, processes: &[Process], timeout: Duration) ->
     Ok(())
 }
 
-/// Stops these daemons together, and kills those that outlast `timeout`.
-pub(crate) fn terminate(running: Vec<(impl Display, RunningDaemon)>, timeout: Duration) -> Result<(), Failure> {
-    running.iter().try_for_each(|(_, found)| found.signal(Signal::TERM))?;
-    let deadline = Instant::now() + timeout;
-    for (process, found) in running {
-        if found.wait(deadline.saturating_duration_since(Instant::now()))? {
-            eprintln!("{process} stopped");
-            continue;
-        }
-        eprintln!("{process} (pid {}) did not exit within {}; killing it", found.pid(), format_duration(timeout));
-        found.signal(Signal::KILL)?;
-        if !found.wait(KILL_WAIT)? {
-            return Err(Failure::new(Exit::TimedOut, format!("{process} (pid {}) cannot be killed", found.pid()))
-                .remedy("the process is stuck in the kernel, probably in disk IO; check its log and dmesg"));
-        }
-    }
-    Ok(())
-}
-
 /// Deletes a local cluster's files, but only those that `pflex up` created: the directory may contain others.
 fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> Result<(), Failure> {
     for process in processes {
@@ -159,7 +130,7 @@ fn wipe(layout: &Layout, cluster_file: &ClusterFile, processes: &[Process]) -> R
     let path = layout.dir().join(cluster_file::FILE);
     fs::remove_file(&path).map_err(|error| Failure::io(format!("remove {}", path.display()), error))?;
     // Removing the cluster from the user's context file is best effort: its data is already gone.
-    if let Ok(path) = contexts_and_cluster_selection::path()
+    if let Ok(path) = contexts::path()
         && path.exists()
     {
         let default = cluster_dir(None).ok();

@@ -2,7 +2,7 @@
 
 use pflex_proto::pb::ClusterMember;
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// What the flags of `pflex up` ask for.
 #[derive(Clone, Copy, Default, Debug)]

@@ -4,9 +4,9 @@ use pflex_erasure::Scheme;
 
 use super::{
     cluster_file::ClusterFile,
-    names_dirs_ports::{self, Counts, MAX_OFFSET},
+    layout::{self, Counts, MAX_OFFSET},
 };
-use crate::{
+use crate::base::{
     error::{Exit, Failure},
     units::{format_size, parse_size, print_note},
 };
@@ -83,7 +83,7 @@ pub(super) fn plan(existing: Option<&ClusterFile>, flags: UpFlags) -> Result<Pla
         check_erasure(scheme, plan.counts.sds, flags.old_layout)?;
     }
     // The count of an existing cluster includes its spares and its former MDMs.
-    names_dirs_ports::check_counts(Counts { mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm), ..plan.counts })?;
+    layout::check_counts(Counts { mdm: flags.mdm.unwrap_or(DEFAULT_COUNTS.mdm), ..plan.counts })?;
     Ok(plan)
 }
 

@@ -3,7 +3,7 @@
 use pflex_common::display::csv::{self, LineEnding};
 
 use super::record::{Record, Value};
-use crate::units::format_time;
+use crate::base::units::format_time;
 
 pub(super) fn render(records: &[Record]) -> String {
     let Some(first) = records.first() else { return String::new() };

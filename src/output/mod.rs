@@ -15,7 +15,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 use pflex_common::display::escape;
 pub(crate) use record::{Record, Value};
 
-use crate::error::Failure;
+use crate::base::error::Failure;
 
 /// The formats of `-o`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]

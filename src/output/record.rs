@@ -6,7 +6,7 @@ use serde::{
     ser::{SerializeMap as _, SerializeSeq as _},
 };
 
-use crate::units::{format_size, format_time};
+use crate::base::units::{format_size, format_time};
 
 /// A typed output value, which tables and the data formats (JSON, YAML, CSV) each print in their own way.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -15,13 +15,16 @@ use toml::{Table, Value};
 
 use super::{DirArg, STARTUP_TIMEOUT, configured, installation::Installation};
 use crate::{
-    cli::cluster::MembershipChange,
-    daemon::{Role, config_check, join_flags::check_address},
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_client::Session,
-    read_text_file,
-    trace_context::Trace,
+    args::options::Options,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+        trace::Trace,
+    },
+    connection::session::Session,
+    daemon::{config_check, join_flags::check_address},
+    steps::members::MembershipChange,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -123,7 +126,7 @@ fn edited(
 ) -> Result<Option<String>, Failure> {
     let path = installation.config(role);
     let invalid = |why: String| Failure::new(Exit::Conflict, format!("{} would be invalid: {why}", path.display()));
-    let before = read_text_file::read("configuration", &path)?;
+    let before = text_file::read("configuration", &path)?;
     let text = edit(&before, moved, networks).map_err(|error| invalid(error.to_string()))?;
     if text.parse::<Table>().ok() == before.parse().ok() {
         return Ok(None);

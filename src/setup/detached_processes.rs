@@ -9,13 +9,16 @@ use std::{
 use rustix::process::Signal;
 
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        units::format_duration,
+    },
     daemon::{
-        PID_FILE, Role, RunningDaemon, Settings,
+        PID_FILE, RunningDaemon, Settings,
         join_flags::{check_address, console_address},
     },
-    error::{Exit, Failure},
-    local,
-    units::format_duration,
+    host::process,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -31,7 +34,7 @@ pub(super) fn log_file(dir: &Path) -> PathBuf {
 /// Starts the daemon in `dir` unless it runs, and waits until it listens.
 pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) -> Result<(), Failure> {
     if let Some(running) = find(dir)?
-        && !running.wait(local::EXIT_WAIT)?
+        && !running.wait(process::EXIT_WAIT)?
     {
         return Ok(());
     }
@@ -49,7 +52,7 @@ pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) ->
     });
     let failed = |error| Failure::io(format!("start the {role}"), error);
     let log = log_file(dir);
-    let (mut command, log_start) = local::daemon_command(role.as_str(), config, log.clone()).map_err(failed)?;
+    let (mut command, log_start) = process::daemon_command(role.as_str(), config, log.clone()).map_err(failed)?;
     command.arg("--set").arg(format!("{PID_FILE}={}", dir.join("pid").display()));
     let mut child = command.spawn().map_err(failed)?;
     let started = Instant::now();
@@ -59,9 +62,9 @@ pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) ->
         // The pause also lets a daemon exit whose port another process answers.
         std::thread::sleep(POLL_INTERVAL);
         if let Some(status) = child.try_wait().map_err(failed)? {
-            let words = local::last_error_line(&log, log_start).unwrap_or_else(|| status.to_string());
+            let words = process::last_error_line(&log, log_start).unwrap_or_else(|| status.to_string());
             let why = format!("the {role} did not start: {words}");
-            return Err(Failure::new(local::exit_of(status.code()), why).remedy(see_log));
+            return Err(Failure::new(process::exit_of(status.code()), why).remedy(see_log));
         }
         if listens && find(dir)?.is_some() {
             return Ok(());
@@ -74,7 +77,7 @@ pub(super) fn start(role: Role, config: &Path, dir: &Path, timeout: Duration) ->
 }
 
 pub(super) fn stop(role: Role, dir: &Path, timeout: Option<Duration>) -> Result<(), Failure> {
-    local::terminate(Vec::from_iter(find(dir)?.map(|found| (role, found))), timeout.unwrap_or(local::STOP_GRACE))
+    process::terminate(Vec::from_iter(find(dir)?.map(|found| (role, found))), timeout.unwrap_or(process::STOP_GRACE))
 }
 
 pub(super) fn reload(dir: &Path) -> Result<(), Failure> {

@@ -10,20 +10,26 @@ use std::{
 
 use pflex_common::{
     durable_file,
-    mdm::{MdmClient, load_members},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::ids::ClusterId;
 
-use super::{Account, block_on, detached_processes, systemd_start_and_helpers as systemd};
+use super::{Account, block_on, detached_processes, systemd};
 use crate::{
-    attach_service::systemctl,
-    contexts_and_cluster_selection::{self, ContextFile, xdg_dir},
-    daemon::{MDM_API_PORT, Role, Settings, join_flags::console_address, make_private},
-    error::{Exit, Failure},
-    mdm_client::{DEFAULT_TIMEOUT, Session},
-    read_text_file, sudo_user,
-    trace_context::Trace,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+        trace::Trace,
+    },
+    connection::{
+        contexts::{self, ContextFile, xdg_dir},
+        selection::add_known_mdms,
+        session::{DEFAULT_TIMEOUT, Session},
+        sudo_user,
+    },
+    daemon::{MDM_API_PORT, Settings, join_flags::console_address, make_private},
+    host::{attach_service::systemctl, process},
 };
 
 /// The directory of a host without the package, below the user's data directory.
@@ -114,7 +120,7 @@ impl Installation {
         let mut command = Command::new(program);
         match self {
             Self::Services(account) => drop(account.run_as(&mut command)),
-            Self::Directory(_) => crate::local::remove_overrides(&mut command),
+            Self::Directory(_) => process::remove_overrides(&mut command),
         }
         command
     }
@@ -137,7 +143,7 @@ impl Installation {
         let output = child.wait_with_output().map_err(failed)?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            let exit = crate::local::exit_of(output.status.code());
+            let exit = process::exit_of(output.status.code());
             return Err(Failure::new(exit, stderr.trim_start_matches("error: ")));
         }
         // The path that the daemon names is not where a service's configuration stays.
@@ -149,7 +155,7 @@ impl Installation {
 
     /// Appends to a daemon's configuration, which keeps the operator's comments.
     pub(super) fn append(&self, role: Role, more: &str) -> Result<(), Failure> {
-        self.write_config(role, &format!("{}\n{more}", read_text_file::read("configuration", &self.config(role))?))
+        self.write_config(role, &format!("{}\n{more}", text_file::read("configuration", &self.config(role))?))
     }
 
     pub(super) fn write_config(&self, role: Role, text: &str) -> Result<(), Failure> {
@@ -202,7 +208,7 @@ impl Installation {
     pub(super) fn last_error(&self, role: Role) -> Option<String> {
         match self {
             Self::Services(_) => systemd::last_error(&role.unit()),
-            Self::Directory(_) => crate::local::last_error_line(&detached_processes::log_file(&self.data_dir(role)), 0),
+            Self::Directory(_) => process::last_error_line(&detached_processes::log_file(&self.data_dir(role)), 0),
         }
     }
 
@@ -263,7 +269,7 @@ impl Installation {
             let name = if matches!(self, Self::Services(_)) { "system" } else { "host" };
             let console = self.config(Role::Mgmt).exists().then(|| self.settings(Role::Mgmt)).transpose()?;
             let console = console.map(|settings| console_address(&settings).wildcard_to_loopback());
-            ContextFile::update(&contexts_and_cluster_selection::path()?, |file| {
+            ContextFile::update(&contexts::path()?, |file| {
                 let before = file.set_secured(name, mdm, tls.into());
                 if let Some(console) = console {
                     file.set_console(
@@ -280,21 +286,6 @@ impl Installation {
             }
             Ok(None) => {}
             Err(failure) => eprintln!("cannot add the cluster to your context file: {failure}"),
-        }
-    }
-}
-
-/// Adds the MDMs that this host's server and client know, if they are of the same cluster. The context of the first
-/// host names only its own MDM, and must still find the others while that one is down. `tls_dir` is the context's, in
-/// the data directory of one of the host's daemons. `tls` learns the MDMs' other networks.
-pub(crate) fn add_known_mdms(tls_dir: &Path, mdms: &mut Vec<Endpoint>, tls: &TlsContext) {
-    let Some(host) = tls_dir.ancestors().nth(2) else { return };
-    for role in [Role::Sds, Role::Sdc] {
-        let mut known = load_members(&host.join(role.as_str()).join(MdmClient::MEMBERS_FILE));
-        if known.iter().any(|mdm| mdms.contains(mdm)) {
-            known.retain(|mdm| !mdms.contains(mdm));
-            mdms.extend(known);
-            tls.networks().load(&host.join(role.as_str()));
         }
     }
 }

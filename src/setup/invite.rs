@@ -8,13 +8,17 @@ use pflex_proto::pb::InviteRequest;
 
 use super::block_on;
 use crate::{
-    error::Failure,
-    global_options::Options,
-    mdm_and_context_flags::{Target, TopTarget},
-    mdm_client::{DEFAULT_TIMEOUT, Session},
+    args::{
+        options::Options,
+        target::{Target, TopTarget},
+    },
+    base::{
+        error::Failure,
+        trace::Trace,
+        units::{format_duration, parse_duration},
+    },
+    connection::session::{DEFAULT_TIMEOUT, Session},
     output::{self, Document, Format, Record},
-    trace_context::Trace,
-    units::{format_duration, parse_duration},
 };
 
 #[derive(clap::Args, Debug)]

@@ -6,7 +6,6 @@
 mod addresses;
 mod detached_processes;
 mod disks;
-mod install_restored_ca;
 mod installation;
 mod invite;
 mod place;
@@ -15,7 +14,8 @@ mod quorum_size;
 mod restore;
 mod service_account;
 mod subnets;
-mod systemd_start_and_helpers;
+mod systemd;
+mod trust;
 mod whole_host;
 
 use std::{path::PathBuf, time::Duration};
@@ -23,16 +23,18 @@ use std::{path::PathBuf, time::Duration};
 use clap::Subcommand;
 
 use crate::{
-    daemon::{Role, join_flags},
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_and_context_flags::TopTarget,
-    read_text_file,
-    trace_context::Trace,
-    units::{parse_host, parse_size},
+    args::{options::Options, target::TopTarget},
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+        trace::Trace,
+        units::{parse_host, parse_size},
+    },
+    daemon::join_flags,
 };
 use installation::Installation;
-pub(crate) use installation::{add_known_mdms, client_config};
+pub(crate) use installation::client_config;
 use service_account::Account;
 
 /// Time for a daemon to become healthy: a new server formats its disks, and a new MDM fetches the cluster's metadata.
@@ -159,10 +161,10 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         Verb::ReplaceDisk(args) => return disks::replace(args, options, top, trace),
         Verb::RemoveDisk(args) => return disks::remove(args, options, top, trace),
         Verb::WipeDisk(args) => return disks::wipe(args, options, top, trace),
-        Verb::CheckDisks => return block_on(systemd_start_and_helpers::check_disks()),
-        Verb::Trust { file } => return install_restored_ca::install(&file),
-        Verb::GrantDisks => return systemd_start_and_helpers::grant_disks(),
-        Verb::Mounts { role } => return systemd_start_and_helpers::print_mounts(role),
+        Verb::CheckDisks => return block_on(systemd::check_disks()),
+        Verb::Trust { file } => return trust::install(&file),
+        Verb::GrantDisks => return systemd::grant_disks(),
+        Verb::Mounts { role } => return systemd::print_mounts(role),
         Verb::Mdm { join, spare } => (Role::Mdm, join, spare, Vec::new(), None),
         Verb::Sdc(join) => (Role::Sdc, join, false, Vec::new(), None),
         Verb::Mgmt(join) => (Role::Mgmt, join, false, Vec::new(), None),
@@ -178,7 +180,7 @@ pub(crate) fn run(verb: Verb, options: &Options, top: TopTarget, trace: Trace) -
         words.push(format!("--device={}", preflight::device_path(&services, &device)?.display()));
     }
     words.extend(size.map(|size| format!("--device-size={size}")).into_iter().chain(spare.then(|| "--spare".into())));
-    set_up_service(&services, role, &words, &read_text_file::secret(&join.join)?, options)
+    set_up_service(&services, role, &words, &text_file::secret(&join.join)?, options)
 }
 
 /// Sets up one daemon. `words` are the arguments of the command that writes its configuration.

@@ -4,7 +4,7 @@ use pflex_admin::mdm_write;
 use pflex_mdm_core::state::remote_host;
 use pflex_proto::pb::{SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
-use crate::{error::Failure, mdm_client::Session};
+use crate::{base::error::Failure, connection::session::Session};
 
 /// What a run of `pflex setup` has been told. What it has not been told stays as it is.
 pub(super) struct Place {

@@ -24,13 +24,16 @@ use toml::Value;
 
 use super::{disks::survey, installation::Installation};
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        units::{format_duration, format_size},
+    },
     daemon::{
-        Certificates, JoinTarget, Role, device_entry,
+        Certificates, JoinTarget, device_entry,
         join_flags::{check_device_path, check_device_size, is_disk, is_same_device},
     },
-    error::{Exit, Failure},
-    local,
-    units::{format_duration, format_size},
+    host::ports,
 };
 
 /// Directories unfit for device files: the systemd unit hides them, or they are emptied when it or the host stops.
@@ -149,7 +152,7 @@ pub(super) fn bind(role: Role, endpoint: &Endpoint) -> Result<TcpListener, Failu
             let why = format!("the {role} cannot listen at {endpoint}: {error}");
             return Failure::new(Exit::Usage, why);
         }
-        let owner = local::port_owner(endpoint.port()).map_or(String::new(), |owner| format!(" by {owner}"));
+        let owner = ports::owner(endpoint.port()).map_or(String::new(), |owner| format!(" by {owner}"));
         let other = if role == Role::Mgmt { ", or give --console" } else { "" };
         Failure::new(Exit::Conflict, format!("the {role} needs port {endpoint}, which is taken{owner}"))
             .remedy(format!("stop that process (`pflex down` stops a local cluster){other}"))

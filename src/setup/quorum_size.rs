@@ -12,10 +12,15 @@ use pflex_proto::{
 };
 
 use crate::{
-    cli::cluster::{MembershipChange, fetch_status},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    steps::members::MembershipChange,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

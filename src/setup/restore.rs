@@ -12,10 +12,15 @@ use pflex_sds::daemon::read_device_catalog;
 
 use super::{block_on, disks::survey, installation::Installation};
 use crate::{
-    cli::cluster::fetch_status,
-    daemon::{Role, join_flags::is_disk},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+    },
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    daemon::join_flags::is_disk,
 };
 
 /// Covers one lost SYN.

@@ -15,7 +15,7 @@ use pflex_common::durable_file;
 use rustix::fs::{Mode, OFlags};
 use tempfile::NamedTempFile;
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 const NAME: &str = "pflex";
 

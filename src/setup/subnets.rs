@@ -6,7 +6,7 @@ use std::net::{IpAddr, ToSocketAddrs as _};
 use if_addrs::IfAddr;
 use pflex_common::host_addresses::HostAddress;
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// An address of this host, and the length of its prefix.
 type Assigned = (IpAddr, u8);

@@ -27,16 +27,19 @@ use super::{
     DirArg, STARTUP_TIMEOUT, addresses, installation::Installation, place::Place, preflight, quorum_size, restore,
 };
 use crate::{
+    args::options::Options,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+        trace::Trace,
+        units::parse_size,
+    },
+    connection::session::{Freshness, Session},
     daemon::{
-        JoinTarget, Role, device_entry,
+        JoinTarget, device_entry,
         join_flags::{JoinFlags, check_address, console_address, default_console, is_same_device},
     },
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_client::{Freshness, Session},
-    read_text_file,
-    trace_context::Trace,
-    units::parse_size,
 };
 
 /// The protection domain that every new cluster has, and the name of its first pool.
@@ -332,7 +335,7 @@ impl Host {
     fn check_same_cluster(&self, target: &JoinTarget) -> Result<(), Failure> {
         for role in &self.configured {
             let settings = self.installation.settings(*role)?;
-            let cas = settings.tls_dir().map(|dir| read_text_file::read("certificate", &dir.join(CA_CERTIFICATE)));
+            let cas = settings.tls_dir().map(|dir| text_file::read("certificate", &dir.join(CA_CERTIFICATE)));
             let cas = cluster_cas(&cas.transpose()?.unwrap_or_default());
             if !cas.values().any(|ca| fingerprint(ca) == Some(target.token.ca_fingerprint)) {
                 let path = self.installation.config(*role);
@@ -570,7 +573,7 @@ async fn create_pool(session: &Session) -> Result<(), Failure> {
 fn read_invitation(given: Option<&str>) -> Result<String, Failure> {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     if given.is_some() || !io::stdin().is_terminal() {
-        return read_text_file::secret(given.unwrap_or("-"));
+        return text_file::secret(given.unwrap_or("-"));
     }
     eprint!("invitation: ");
     let mut text = String::new();

@@ -3,6 +3,7 @@
 mod crate_graph;
 mod documents;
 mod fallbacks;
+mod layers;
 mod reference;
 mod releases;
 mod scripts;

@@ -4,8 +4,8 @@ use pflex_admin::usage::{ClientUsage, PROBE_TIMEOUT};
 use pflex_proto::pb::{Access, Volume};
 
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::Session,
+    base::error::{Exit, Failure},
+    connection::session::Session,
 };
 
 const SHARED: &str = "give --shared if the hosts coordinate their writes";

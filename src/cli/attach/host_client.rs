@@ -20,14 +20,17 @@ use pflex_proto::{
 use pflex_sdc::daemon::ConfigFile;
 
 use crate::{
-    cli::{
-        CommandEnv,
-        shared::id_to_name_lookup::{expect_one, list_all, list_named},
+    base::{
+        error::{Exit, Failure},
+        role::Role,
     },
-    daemon::{Role, Settings},
-    error::{Exit, Failure},
+    cli::env::CommandEnv,
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
+    },
+    daemon::Settings,
     local,
-    mdm_client::{Freshness, Session},
 };
 
 /// How long a step that a command can do without waits for the MDMs: longer than a Raft election.

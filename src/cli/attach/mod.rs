@@ -3,9 +3,9 @@
 //! The attach service owns the devices. These commands add what needs the MDMs: the mapping, and the check that no
 //! other host uses the volume.
 
-mod attach_volume;
+mod attachment;
 mod conflict;
-mod detach_volume;
+mod detach;
 mod host_client;
 mod notes;
 mod output_record;
@@ -17,16 +17,18 @@ use std::{path::PathBuf, time::Duration};
 
 use pflex_proto::pb::{AttachDriver, Attachment, AttachmentState, Volume};
 
-use super::{CommandEnv, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
+use super::{CommandEnv, help::name_completion::NameKind, shared::view::WatchArgs};
 use crate::{
-    attach_service::AttachService,
-    error::{Exit, Failure},
-    mdm_client::{DEFAULT_TIMEOUT, Session},
+    base::{
+        error::{Exit, Failure},
+        units::parse_timeout,
+    },
+    connection::session::{DEFAULT_TIMEOUT, Session},
+    host::attach_service::AttachService,
     output::Document,
-    units::parse_timeout,
 };
-pub(super) use attach_volume::attach;
-pub(super) use detach_volume::detach;
+pub(super) use attachment::attach;
+pub(super) use detach::detach;
 pub(super) use output_record::with_attachments;
 pub(super) use size::SizeWait;
 

@@ -4,7 +4,7 @@ use pflex_common::attach::state_label;
 use pflex_proto::pb::{AttachDriver, Attachment, AttachmentState};
 
 use super::{AttachArgs, Driver};
-use crate::attach_service::{AttachService, UNIT, systemctl};
+use crate::host::attach_service::{AttachService, UNIT, systemctl};
 
 pub(super) fn print(args: &AttachArgs, attachment: &Attachment, is_new: bool) {
     let path = &attachment.path;

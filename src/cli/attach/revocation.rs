@@ -8,11 +8,11 @@ use std::time::Instant;
 use pflex_proto::{id_in_place_of_name::by_id, pb::Attachment};
 
 use super::{
-    attach_volume::{Attach, RETRY_INTERVAL, Target},
+    attachment::{Attach, RETRY_INTERVAL, Target},
     has_device,
     host_client::{self, HostClient, IDENTIFY_TIMEOUT, OPTIONAL_STEP_TIMEOUT},
 };
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 impl Attach<'_> {
     /// Whether the attachment's mapping is known to be gone. The MDMs are asked too, but need not answer.

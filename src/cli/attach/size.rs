@@ -9,16 +9,21 @@ use pflex_proto::{
 };
 
 use super::{
-    attach_volume::RETRY_INTERVAL,
+    attachment::RETRY_INTERVAL,
     has_device,
     host_client::{HostClient, IDENTIFY_TIMEOUT},
 };
 use crate::{
-    attach_service::AttachService,
-    cli::{CommandEnv, cluster},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::{format_duration, format_size},
+    base::{
+        error::{Exit, Failure},
+        units::{format_duration, format_size},
+    },
+    cli::{cluster, env::CommandEnv},
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    host::attach_service::AttachService,
 };
 
 /// The wait of one resize.
@@ -62,7 +67,7 @@ async fn is_of_other_cluster(session: &Session, attachment: &Attachment) -> bool
     let differs = async {
         let dir = client_dirs_of(&Paths::from_env(), &attachment.volume).ok()?.pop()?;
         let theirs = HostClient::in_dir(dir).ask(&by_id(attachment.volume_id), IDENTIFY_TIMEOUT).await.ok()?.cluster?;
-        let status = cluster::fetch_status(session, Freshness::Stale).await.ok()?;
+        let status = fetch_status(session, Freshness::Stale).await.ok()?;
         Some(theirs.to_string() != cluster::cluster_id(&status))
     };
     differs.await.unwrap_or(false)

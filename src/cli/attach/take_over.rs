@@ -8,12 +8,14 @@ use pflex_proto::{
     pb::{AttachDriver, Attachment, Volume},
 };
 
-use super::attach_volume::{Attach, MAX_MAP_ATTEMPTS, Target};
+use super::attachment::{Attach, MAX_MAP_ATTEMPTS, Target};
 use crate::{
-    cli::shared::id_to_name_lookup::Names,
-    error::{Exit, Failure},
-    mdm_client::Freshness,
-    units::format_duration,
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
+    cli::shared::lookup::Names,
+    connection::session::Freshness,
 };
 
 /// A take-over that lasts longer says why. Servers that answer confirm a revocation sooner.

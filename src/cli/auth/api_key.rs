@@ -8,16 +8,18 @@ use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysReques
 
 use super::user::{RoleArg, role_name};
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
+    base::{
+        error::Failure,
+        units::{format_seconds, parse_duration},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    connection::{
+        lists::expect_one,
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::{format_seconds, parse_duration},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]

@@ -9,12 +9,14 @@ use pflex_proto::{
 
 use super::user::role_name;
 use crate::{
-    cli::{CommandEnv, Target},
-    error::{Exit, Failure},
-    mdm_client::Freshness,
+    base::error::{Exit, Failure},
+    cli::{Target, env::CommandEnv},
+    connection::{
+        logins::{self, Login},
+        session::Freshness,
+    },
     output::{Document, Record},
-    password::PasswordArgs,
-    saved_logins::{self, Login},
+    terminal::password::PasswordArgs,
 };
 
 #[derive(clap::Args, Debug)]
@@ -62,7 +64,7 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
     let request = LoginRequest { user: user.clone(), password, ..LoginRequest::default() };
     let reply = session.mdm().call(session.call_timeouts(), rpc::Users::login, &request);
     let reply = reply.await.map_err(|error| failure(&format!("log in as {user}"), error))?;
-    saved_logins::store(Login::new(&reply, session.mdm().members()))?;
+    logins::store(Login::new(&reply, session.mdm().members()))?;
     eprintln!("logged in as {}, {}", reply.user, role_name(reply.role));
     Ok(())
 }
@@ -70,14 +72,14 @@ pub(crate) async fn login(args: LoginArgs, env: &CommandEnv) -> Result<(), Failu
 pub(crate) async fn logout(args: LogoutArgs, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     let members = session.mdm().members();
-    let Some(login) = saved_logins::find(&members)? else {
+    let Some(login) = logins::find(&members)? else {
         return Err(Failure::new(Exit::NotFound, "you are not logged in to this cluster"));
     };
     let user = if args.everywhere { login.user.clone() } else { String::new() };
     let request = LogoutRequest { refresh_token: login.refresh_token, user };
     let reply = mdm_read!(session, "log out", Freshness::Linearizable, Users.logout(request));
     // Delete the saved login even if the logout request failed.
-    saved_logins::forget(&members)?;
+    logins::forget(&members)?;
     let ended = reply?.ended;
     eprintln!("logged out{}", if ended > 1 { format!(" of {ended} login sessions") } else { String::new() });
     Ok(())
@@ -99,7 +101,7 @@ pub(crate) async fn whoami(env: &CommandEnv) -> Result<(), Failure> {
             }),
     ))?;
     // The call needs no credential, so the MDM answers it even for a refused one.
-    if role == i32::from(UserRole::Unspecified) && saved_logins::given_key().is_some() {
+    if role == i32::from(UserRole::Unspecified) && logins::given_key().is_some() {
         let refused = Failure::new(Exit::NotAllowed, "the cluster refuses the API key in PFLEX_TOKEN");
         return Err(refused.remedy("it has expired or was deleted; create another with `pflex key create`"));
     }

@@ -8,16 +8,15 @@ use pflex_proto::{
 };
 
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{id_to_name_lookup::expect_one, watch_and_stale_flags::ViewArgs},
+    base::error::{Exit, Failure},
+    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    connection::{
+        lists::expect_one,
+        session::{Freshness, Session},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
-    password::PasswordArgs,
+    steps::change::run_confirmed,
+    terminal::{confirm::ConfirmArgs, password::PasswordArgs},
 };
 
 /// The role of a user or API key.

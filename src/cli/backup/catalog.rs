@@ -9,15 +9,20 @@ use pflex_proto::pb::{
 
 use super::{TargetChoice, claims::ClaimChoice, latest, location::AccessArgs, target_session};
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age},
+    base::{
+        error::{Exit, Failure},
+        units::format_size,
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    cli::{
+        env::CommandEnv,
+        help::name_completion::NameKind,
+        shared::{transfer_fields as fields, transfer_fields::format_age},
+    },
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
     output::{Record, Value},
-    units::format_size,
 };
 
 /// The arguments that name one backup.
@@ -110,7 +115,7 @@ impl Catalog {
         }
         let request = ListBackupsRequest { backup: choice.id.clone(), ..Default::default() };
         let page = self.page(&format!("find backup {}", choice.id), request).await?;
-        crate::cli::shared::id_to_name_lookup::expect_one(page.backups, "backup", &choice.id)
+        crate::connection::lists::expect_one(page.backups, "backup", &choice.id)
     }
 
     /// A project's list lacks the backups that are damaged or shared with other projects. The MDMs still know each

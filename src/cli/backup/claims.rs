@@ -6,8 +6,8 @@ use pflex_common::claim::Claim;
 use pflex_proto::pb::{Backup, BackupVolume};
 
 use crate::{
+    base::error::{Exit, Failure},
     cli::help::name_completion::NameKind,
-    error::{Exit, Failure},
 };
 
 #[derive(clap::Args, Debug, Default)]

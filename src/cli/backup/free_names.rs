@@ -6,8 +6,8 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::ListRequest;
 
 use crate::{
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    connection::session::{Freshness, Session},
 };
 
 /// Replaces each new name that only the snapshots of a deleted volume hold.

@@ -9,17 +9,19 @@ use pflex_proto::pb::{
 };
 
 use crate::{
+    base::error::{Exit, Failure},
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         shared::{
-            id_to_name_lookup::expect_one,
             transfer_fields as fields,
-            wait_for_transfer::{Pending, Wait},
-            watch_and_stale_flags::ViewArgs,
+            transfer_wait::{Pending, Wait},
+            view::ViewArgs,
         },
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::expect_one,
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
 };
 

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use pflex_common::retention::CLOCK_TOLERANCE_MS;
 use pflex_proto::pb::Backup;
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 /// Chooses the newest backup of the cluster `own`, or else of the only cluster that has any. Also returns warnings.
 pub(super) fn choose<'a>(

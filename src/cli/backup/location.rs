@@ -8,9 +8,9 @@ use pflex_common::{clock::wall_ms, volume_wrapping_keys::KeyRing};
 use pflex_proto::pb::{BackupLocation, BackupSecrets};
 
 use super::credentials;
-use crate::{
+use crate::base::{
     error::{Exit, Failure},
-    read_text_file,
+    text_file,
     units::parse_since,
 };
 
@@ -52,9 +52,8 @@ impl AccessArgs {
     pub(super) fn apply_to(&self, mut old: BackupLocation) -> Result<(BackupLocation, BackupSecrets), Failure> {
         let mut secrets = BackupSecrets::default();
         if let Some(path) = &self.credentials_file {
-            let found =
-                credentials::parse(&read_text_file::secret_file("credentials file", path)?, self.profile.as_deref())
-                    .map_err(|why| Failure::new(Exit::Usage, format!("credentials file {}: {why}", path.display())))?;
+            let found = credentials::parse(&text_file::secret_file("credentials file", path)?, self.profile.as_deref())
+                .map_err(|why| Failure::new(Exit::Usage, format!("credentials file {}: {why}", path.display())))?;
             secrets = found.secrets;
             // New credentials do not move an existing target.
             if old.endpoint.is_empty() && self.endpoint.is_some() {
@@ -64,7 +63,7 @@ impl AccessArgs {
         if let Some(path) = &self.key_file {
             secrets.encryption_key = read_key(path)?;
         }
-        let ca_pem = self.ca_file.as_deref().map(|path| read_text_file::read("CA file", path)).transpose()?;
+        let ca_pem = self.ca_file.as_deref().map(|path| text_file::read("CA file", path)).transpose()?;
         let location = BackupLocation {
             url: old.url,
             endpoint: self.endpoint.clone().unwrap_or(old.endpoint),
@@ -100,7 +99,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Reads the first key of a file in the format of volume key files.
 fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
-    let text = read_text_file::read("key file", path)?;
+    let text = text_file::read("key file", path)?;
     // The key ring checks the file's mode and syntax, but does not reveal its keys.
     KeyRing::load(path).map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))?;
     first_key(&text).ok_or_else(|| Failure::new(Exit::Usage, format!("key file {} has no key", path.display())))

@@ -6,11 +6,11 @@
 mod catalog;
 pub(super) mod claims;
 mod credentials;
+mod file_restore;
 mod free_names;
 pub(super) mod job;
 mod latest;
 mod location;
-mod restore_to_file;
 mod schedule;
 mod target;
 
@@ -21,12 +21,13 @@ use clap::Subcommand;
 use pflex_admin::mdm_write;
 use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest};
 
-use super::{CommandEnv, Target, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs};
+use super::{CommandEnv, Target, help::name_completion::NameKind, shared::view::WatchArgs};
 use crate::{
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::Session,
+    base::error::{Exit, Failure},
+    connection::session::Session,
     output::Document,
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 /// Default timeout of a call for which the MDM leader has a worker read the target: it gives each of two workers 25 s.
@@ -193,7 +194,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let id = catalog.resolve(&backup).await?;
             let what = format!("verify backup {id}");
             if let Some(reader) = catalog.reader(&id).await? {
-                let verified = reader.verify(Default::default(), None, &restore_to_file::progress_bar("verify")).await;
+                let verified = reader.verify(Default::default(), None, &file_restore::progress_bar("verify")).await;
                 verified.map_err(|error| catalog::repository_failure(&what, error))?;
                 eprintln!("backup {id} is intact");
                 return env.print(&Document::One(catalog::record(reader.backup())));
@@ -267,7 +268,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         }
     };
     if let Some((reader, file)) = catalog.reader(&id).await?.zip(file) {
-        return restore_to_file::restore(env, &reader, &file, volume.as_deref(), volume_key_file.as_deref(), salvage)
+        return file_restore::restore(env, &reader, &file, volume.as_deref(), volume_key_file.as_deref(), salvage)
             .await;
     }
     if in_place && renamings.is_empty() {
@@ -316,6 +317,6 @@ fn target_session(env: &CommandEnv) -> Result<Session, Failure> {
 }
 
 fn parse_renaming(text: &str) -> Result<(String, String), String> {
-    let (old, new) = crate::units::parse_name_and_value(text)?;
+    let (old, new) = crate::base::units::parse_name_and_value(text)?;
     Ok((old.clone(), new.unwrap_or(old)))
 }

@@ -7,20 +7,19 @@ use pflex_proto::pb::{BackupRetention, BackupSchedule, RemoveBackupScheduleReque
 
 use super::TargetChoice;
 use crate::{
+    base::{error::Failure, units::parse_minutes_or_zero},
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{expect_one, list_all},
-            transfer_fields as fields,
-            watch_and_stale_flags::ViewArgs,
-        },
+        shared::{transfer_fields as fields, view::ViewArgs},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::{expect_one, list_all},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::parse_minutes_or_zero,
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 /// The retention of a new backup schedule for which no rule is given.

@@ -9,20 +9,22 @@ use super::{
     target_session,
 };
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{expect_one, list_all, list_named},
-            transfer_fields as fields,
-            watch_and_stale_flags::ViewArgs,
-        },
+    base::{
+        error::{Exit, Failure},
+        units::{parse_minutes_or_zero, parse_rate},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    cli::{
+        env::CommandEnv,
+        help::name_completion::NameKind,
+        shared::{transfer_fields as fields, view::ViewArgs},
+    },
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::{parse_minutes_or_zero, parse_rate},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 const FRESH: Freshness = Freshness::Linearizable;

@@ -10,7 +10,7 @@ use futures::future::try_join_all;
 use pflex_common::telemetry::latency_histogram::{Histogram, Snapshot};
 use pflex_sdc::nbd::protocol_constants::command::{READ, WRITE};
 
-use crate::cli::transfer::nbd_client::Disk;
+use crate::host::nbd_client::Disk;
 
 pub(super) const MIB: u64 = 1 << 20;
 /// The depth of the deepest job, and so the number of NBD connections.

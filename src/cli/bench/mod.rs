@@ -14,15 +14,17 @@ use super::{
     CommandEnv, Target,
     help::name_completion::NameKind,
     transfer::{
-        abandoned_import_cleanup::discard,
-        cleanup_on_signal::Signals,
-        connect_to_sdc_nbd::{Client, ClientArgs},
+        client::{Client, ClientArgs},
+        leftovers::discard,
     },
 };
 use crate::{
-    error::Failure,
+    base::{
+        error::Failure,
+        signals::Signals,
+        units::{format_size, parse_timeout, parse_volume_size},
+    },
     output::{Document, Record, Value},
-    units::{format_size, parse_timeout, parse_volume_size},
 };
 
 /// The smallest volume in which the concurrent requests of a sequential job do not overlap.

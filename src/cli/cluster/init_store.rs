@@ -8,9 +8,9 @@ use std::path::Path;
 use pflex_mdm::daemon::{self, DaemonError};
 use pflex_mdm_raft::StoreError;
 
-use super::{CommandEnv, load_mdm_config::MdmFile};
+use super::{CommandEnv, mdm_config::MdmFile};
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     output::{Document, Record},
 };
 

@@ -14,13 +14,16 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs},
-    confirm::{ConfirmArgs, run_confirmed},
+    base::{
+        error::{Exit, Failure},
+        units::{format_duration, format_seconds, parse_duration},
+    },
+    cli::{help::name_completion::NameKind, shared::view::ViewArgs},
+    connection::session::{Freshness, Session},
     daemon::Certificates,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
-    units::{format_duration, format_seconds, parse_duration},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 /// Lifetime of the join token that `pflex cluster certify` creates and uses immediately.

@@ -4,17 +4,17 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::{AddNodeRequest, ClusterMember, RemoveNodeRequest, ReplaceNodeRequest, TransferLeaderRequest};
 
 use super::{
-    add_remove_mdm::{self, Addresses, MembershipChange},
-    fetch_status,
+    members::{self, Addresses},
     recovery::survivor,
 };
 use crate::{
-    cli::{CommandEnv, Target, health::component_columns::format_ago, shared::watch_and_stale_flags::ViewArgs},
-    confirm::ConfirmArgs,
+    base::error::Failure,
+    cli::{Target, env::CommandEnv, health::component_columns::format_ago, shared::view::ViewArgs},
+    connection::{session::Freshness, status::fetch_status},
     daemon::MdmArgs,
-    error::Failure,
-    mdm_client::Freshness,
     output::{Document, Record},
+    steps::members::MembershipChange,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]
@@ -137,14 +137,14 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Add(Add { id, addresses, spare, if_not_exists, dry_run }) => {
             let request =
                 AddNodeRequest { if_not_member: if_not_exists, ..addresses.request(&session, id, spare).await? };
-            add_remove_mdm::run(env, MembershipChange::Add(request), dry_run).await
+            members::run(env, MembershipChange::Add(request), dry_run).await
         }
         Verb::Remove(Remove { id, force, shrink, confirm }) => {
-            add_remove_mdm::remove(env, RemoveNodeRequest { id, force, shrink }, confirm).await
+            members::remove(env, RemoveNodeRequest { id, force, shrink }, confirm).await
         }
         Verb::Replace(Replace { old, new, addresses, dry_run }) => {
             let request = ReplaceNodeRequest { old, new: Some(addresses.request(&session, new, false).await?) };
-            add_remove_mdm::run(env, MembershipChange::Replace(request), dry_run).await
+            members::run(env, MembershipChange::Replace(request), dry_run).await
         }
         Verb::TransferLeader(TransferLeader { to }) => {
             let what = "transfer the MDM leadership";

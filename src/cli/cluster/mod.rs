@@ -1,14 +1,14 @@
 //! `pflex cluster`: MDM membership, cluster creation, security, backup and restore.
 
-mod add_remove_mdm;
-mod change_mdm_addresses;
-mod enable_auth_and_tls;
-mod init_secure_cluster;
 mod init_store;
 mod join_token;
-mod load_mdm_config;
 pub(super) mod mdm;
+mod mdm_config;
+mod members;
+mod readdress;
 mod recovery;
+mod secure;
+mod secure_init;
 mod tls;
 mod upgrade_check;
 
@@ -16,25 +16,20 @@ use std::{path::PathBuf, time::Duration};
 
 use pflex_admin::{mdm_read, mdm_write};
 
-use super::{CommandEnv, help::name_completion::NameKind, shared::watch_and_stale_flags::ViewArgs};
+use super::{CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs};
 use crate::{
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_address_cache as members_file,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    connection::{session::Freshness, status::fetch_status},
     output::{self, Document, Format, Record, Value},
+    terminal::confirm::ConfirmArgs,
 };
-pub(crate) use add_remove_mdm::MembershipChange;
-use change_mdm_addresses::MemberAddressArg;
 use clap::Subcommand;
-use init_secure_cluster::NewCluster;
 use pflex_proto::{
     ids::ClusterId,
-    pb::{
-        ClusterMember, ClusterStatus, ClusterStatusRequest, RotateSecretRequest, SecretKeyState, SetClusterNameRequest,
-        SnapshotRequest,
-    },
+    pb::{ClusterMember, ClusterStatus, RotateSecretRequest, SecretKeyState, SetClusterNameRequest, SnapshotRequest},
 };
+use readdress::MemberAddressArg;
+use secure_init::NewCluster;
 
 /// Default timeout for operations that transfer the whole MDM state or wait for every process.
 const LONG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -147,7 +142,7 @@ pub(super) enum Verb {
         #[arg(required_unless_present = "from_servers")]
         file: Option<PathBuf>,
         #[command(flatten)]
-        servers: recovery::restore_from_servers::FromServers,
+        servers: recovery::servers::FromServers,
         /// The configuration file of the MDM to restore; its `data_dir` must not contain a store.
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
@@ -251,7 +246,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             };
         }
         Verb::Readdress { members, config, dry_run } => {
-            return change_mdm_addresses::readdress(env, &config, members, dry_run);
+            return readdress::readdress(env, &config, members, dry_run);
         }
         other => other,
     };
@@ -316,7 +311,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::RemoveNode(args) => mdm::run(mdm::Verb::Remove(args), env).await,
         Verb::ReplaceNode(args) => mdm::run(mdm::Verb::Replace(args), env).await,
         Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
-        Verb::Secure { undo, dry_run } => enable_auth_and_tls::secure(env, undo, dry_run).await,
+        Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret that signs IO tokens";
             let reply = mdm_write!(session, what, Cluster.rotate_secret(RotateSecretRequest { request: None }))?;
@@ -324,18 +319,6 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::TransferLeader(args) => mdm::run(mdm::Verb::TransferLeader(args), env).await,
     }
-}
-
-pub(crate) async fn fetch_status(session: &Session, fresh: Freshness) -> Result<ClusterStatus, Failure> {
-    let request = ClusterStatusRequest { stale: fresh.is_stale() };
-    let status = mdm_read!(session, "show the cluster status", fresh, Cluster.status(request))?;
-    if fresh == Freshness::Linearizable {
-        let addresses = status.members.iter().filter_map(|member| member.addresses.as_ref()?.api.parse().ok());
-        if let Ok(id) = ClusterId::from_slice(&status.cluster_id) {
-            members_file::remember(id, status.cluster_generation, addresses.collect());
-        }
-    }
-    Ok(status)
 }
 
 /// The MDM leader's id; the API uses 0 for no leader.

@@ -18,11 +18,15 @@ use pflex_proto::{
     pb::{ClusterStatus, ComponentKind, Device, MetadataLocation, NvmeGateway, NvmeHost, Pool, PoolRow, SdsRow},
 };
 
-use super::{CommandEnv, LONG_TIMEOUT, fetch_status};
+use super::{CommandEnv, LONG_TIMEOUT};
 use crate::{
-    cli::{nvme::paths, shared::id_to_name_lookup::list_all, topology::probe::for_table},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::error::{Exit, Failure},
+    cli::{nvme::paths, topology::probe::for_table},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     output::{Document, Record},
 };
 

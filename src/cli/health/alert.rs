@@ -5,12 +5,17 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::{Value as Json, json};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
-    console_client::Console,
-    error::{Exit, Failure},
+    base::{
+        error::{Exit, Failure},
+        text_file,
+    },
+    cli::{
+        Target,
+        env::CommandEnv,
+        shared::{console::Console, view::ViewArgs},
+    },
     output::{Document, Record},
-    password::PasswordArgs,
-    read_text_file,
+    terminal::password::PasswordArgs,
 };
 
 const LIST: &str = "list alerts";
@@ -183,7 +188,7 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
         Verb::Test => send_test_notifications(&console).await,
         Verb::Webhook { url, format, off: _ } => {
             let given = url.unwrap_or_default();
-            let url = read_text_file::secret(&given)?;
+            let url = text_file::secret(&given)?;
             if url.is_empty() && !given.trim().is_empty() {
                 return Err(Failure::new(
                     Exit::Usage,

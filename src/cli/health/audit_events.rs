@@ -5,10 +5,9 @@ use pflex_common::{clock::wall_ms, display::names::kind_in_name, input::Since};
 use pflex_proto::pb::{Event, ListEventsRequest};
 
 use crate::{
-    cli::{CommandEnv, shared::watch_and_stale_flags::ViewArgs},
-    error::Failure,
+    base::{error::Failure, units::parse_since},
+    cli::{env::CommandEnv, shared::view::ViewArgs},
     output::{Document, Record, Value},
-    units::parse_since,
 };
 
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,10 +4,12 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest};
 
 use crate::{
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::{
+        error::Failure,
+        units::{format_size, format_time},
+    },
+    connection::session::{Freshness, Session},
     output::{Record, Value},
-    units::{format_size, format_time},
 };
 
 /// A component's kind, such as `sds`, as spelled on the command line.

@@ -7,8 +7,8 @@ use pflex_proto::pb::{ClusterStatusRequest, Component, ComponentKind, Sample, Sa
 
 use super::component_columns;
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
+    cli::{Target, env::CommandEnv, shared::view::ViewArgs},
     output::{Document, Record, Value},
 };
 

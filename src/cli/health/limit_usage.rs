@@ -4,8 +4,8 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::{Limit, LimitsRequest};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
-    error::Failure,
+    base::error::Failure,
+    cli::{Target, env::CommandEnv, shared::view::ViewArgs},
     output::{Document, Record, Value},
 };
 

@@ -5,9 +5,9 @@ use pflex_common::display::{format_us, names::without_repeated_kind};
 use pflex_proto::pb::{Link, LinksRequest};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::WatchArgs},
-    error::Failure,
-    mdm_client::Freshness,
+    base::error::Failure,
+    cli::{Target, env::CommandEnv, shared::view::WatchArgs},
+    connection::session::Freshness,
     output::{Document, Record, Value},
 };
 

@@ -15,10 +15,10 @@ use pflex_proto::pb::{Contact, Directory, Reason};
 
 use super::status::reason;
 use crate::{
-    cli::CommandEnv,
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
+    cli::env::CommandEnv,
+    connection::session::Session,
     local,
-    mdm_client::Session,
     output::{self, Document, Format, Record, Value},
 };
 

@@ -30,15 +30,18 @@ use super::{
     transfer_status::{Transfers, first_lines, optional},
 };
 use crate::{
-    cli::{
-        CommandEnv, Target, cluster, pool,
-        shared::{id_to_name_lookup, watch_and_stale_flags::ViewArgs},
+    base::{
+        error::{Exit, Failure},
+        units::format_size,
     },
-    error::{Exit, Failure},
+    cli::{Target, cluster, env::CommandEnv, pool, shared::view::ViewArgs},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     local,
-    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
-    units::format_size,
 };
 
 /// How long `pflex status` waits for the storage clients' IO statistics, which it fetches concurrently.
@@ -91,7 +94,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<Exit, Failure> {
             let suspects = probe_servers(&servers, session.tls()).await;
             // Fetch the status after probing the servers: one that answered has registered with the MDM, so the status
             // describes its current process and not one from before a restart.
-            let mut status = cluster::fetch_status(&session, fresh).await?;
+            let mut status = fetch_status(&session, fresh).await?;
             add_probe_failures(&mut status, suspects);
             if fresh != args.view.freshness() {
                 status.mark_leader_unreachable();
@@ -132,13 +135,13 @@ pub(crate) fn is_healthy(status: &ClusterStatus) -> bool {
 
 /// Lists the storage servers. Their `alive` flag shows a failure within 3 s; their health status takes 10 s or more.
 async fn servers(session: &Session, fresh: Freshness) -> Result<Vec<Sds>, Failure> {
-    let reply = mdm_read!(session, "list servers", fresh, Admin.list_sds(id_to_name_lookup::list_all(fresh)))?;
+    let reply = mdm_read!(session, "list servers", fresh, Admin.list_sds(list_all(fresh)))?;
     Ok(reply.sds.into_iter().filter_map(|row| row.sds).collect())
 }
 
 /// Returns the key and the text of a line for each coded pool, those that survive the fewest failures first.
 async fn coded_pool_lines(session: &Session, fresh: Freshness) -> Vec<(&'static str, String)> {
-    let read = async { mdm_read!(session, "list pools", fresh, Admin.list_pools(id_to_name_lookup::list_all(fresh))) };
+    let read = async { mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh))) };
     let mut rows = optional(fresh, read).await.unwrap_or_default().pools;
     rows.sort_by_key(|row| row.coding.as_ref().map(|coding| coding.failures_survived));
     let lines: Vec<String> = rows.iter().filter_map(pool::erasure::summary).collect();

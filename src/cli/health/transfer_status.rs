@@ -6,16 +6,16 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::{BackupJob, ListBackupJobsRequest, NewestBackup, Replication, ReplicationState};
 
 use crate::{
+    base::error::Failure,
     cli::{
         backup::job,
         replication::output_record::{self, role_name, state_name},
-        shared::{
-            id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age,
-            wait_for_transfer::describe_progress,
-        },
+        shared::{transfer_fields as fields, transfer_fields::format_age, transfer_wait::describe_progress},
     },
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
     output::{Record, Value},
 };
 

@@ -5,10 +5,9 @@ use pflex_common::display::{escape, names::without_repeated_kind, state_phrase};
 use pflex_proto::pb::{Cause, Explanation, WhyRequest};
 
 use crate::{
-    cli::{CommandEnv, Target, shared::watch_and_stale_flags::ViewArgs},
-    error::Failure,
+    base::{error::Failure, units::format_time},
+    cli::{Target, env::CommandEnv, shared::view::ViewArgs},
     output::{self, Document, Format, Record, Value},
-    units::format_time,
 };
 
 #[derive(clap::Args, Debug)]

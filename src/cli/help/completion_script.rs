@@ -5,7 +5,7 @@ use clap::ValueEnum;
 use clap_complete::env::Shells;
 
 use crate::{
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
     output,
 };
 

@@ -11,7 +11,7 @@ use clap_mangen::{
     roff::{Roff, roman},
 };
 
-use crate::error::Failure;
+use crate::base::error::Failure;
 
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  pflex man-pages ~/.local/share/man/man1")]

@@ -8,10 +8,12 @@ use pflex_admin::mdm_read;
 use pflex_common::net::TlsContext;
 
 use crate::{
-    cli::{Target, shared::id_to_name_lookup::list_all},
-    error::Failure,
-    mdm_client::{Freshness, Session},
-    trace_context::Trace,
+    base::{error::Failure, trace::Trace},
+    cli::Target,
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
 };
 
 /// Timeout for fetching names for shell completion: enough for a healthy cluster, short enough for typing.

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 
-use crate::error::{Exit, one_line};
+use crate::base::error::{Exit, one_line};
 
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
     match error.kind() {

@@ -1,7 +1,7 @@
 //! `pflex version`: the release of this program, and how it was built. It contacts no cluster.
 
 use crate::{
-    error::Failure,
+    base::error::Failure,
     output::{self, Document, Format, Record},
 };
 

@@ -10,10 +10,16 @@ use pflex_proto::pb::{ComponentKind, NodeMaintenanceRequest};
 
 use super::{NodeArg, daemons_of, fetch};
 use crate::{
-    cli::{CommandEnv, cluster::fetch_status, drain::WAIT_TIMEOUT, topology::maintenance::not_ready_reason},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
+    cli::{env::CommandEnv, topology::maintenance::not_ready_reason},
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    steps::drain::WAIT_TIMEOUT,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

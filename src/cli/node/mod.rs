@@ -10,19 +10,14 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{ComponentKind, NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{expect_one, list_all, list_named},
-            watch_and_stale_flags::ViewArgs,
-        },
+    base::{error::Failure, units::format_size},
+    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
     },
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_client::{Freshness, Session},
     output::{Document, Record, Value},
-    units::format_size,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]

@@ -10,14 +10,18 @@ use pflex_proto::pb::{
 
 use super::{daemons_of, fetch, maintenance::poll};
 use crate::{
-    cli::{
-        CommandEnv,
-        cluster::{MembershipChange, fetch_status},
-        drain::{self, DrainTarget},
+    base::error::{Exit, Failure},
+    cli::env::CommandEnv,
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
     },
-    confirm::{ConfirmArgs, confirm_local, dry_run},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    steps::{
+        change::dry_run,
+        drain::{self, DrainTarget},
+        members::MembershipChange,
+    },
+    terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
 /// The MDM goes last, because its certificate may be the caller's.

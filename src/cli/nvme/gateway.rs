@@ -5,15 +5,17 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{DisableGatewayRequest, EnableGatewayRequest, NvmeGateway};
 
 use crate::{
+    base::error::Failure,
     cli::{
-        CommandEnv, Target,
+        Target,
+        env::CommandEnv,
         help::name_completion::NameKind,
-        shared::{id_to_name_lookup::list_all, transfer_fields as fields, watch_and_stale_flags::ViewArgs},
+        shared::{transfer_fields as fields, view::ViewArgs},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::Session,
+    connection::{lists::list_all, session::Session},
     output::{Document, Record},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]

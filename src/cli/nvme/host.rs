@@ -14,21 +14,24 @@ use pflex_proto::{
 
 use super::{policy, texts};
 use crate::{
+    base::error::{Exit, Failure},
     cli::{
-        CommandEnv, Target,
+        Target,
+        env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::{freshness, list_named},
             label_selector::ListArgs,
             transfer_fields as fields,
-            watch_and_stale_flags::ViewArgs,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
     },
-    confirm::ConfirmArgs,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::{freshness, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Format, Record, Value, write_out},
+    terminal::confirm::ConfirmArgs,
 };
 
 const FRESH: Freshness = Freshness::Linearizable;
@@ -150,13 +153,13 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             }
             env.print(&Document::One(record(&host)))
         }
-        Verb::List(view) => generic_subcommands::list::<Hosts>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<Hosts>(env, &session, &name, &view).await,
+        Verb::List(view) => verbs::list::<Hosts>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<Hosts>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
             Hosts::records(&session, &format!("rename host {name}"), list_named(FRESH, &name)).await?;
-            generic_subcommands::rename::<Hosts>(env, &session, RenameKind::Sdc, &name, &new_name).await
+            verbs::rename::<Hosts>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
-        Verb::Remove { name, confirm } => generic_subcommands::remove::<Hosts>(&session, &name, confirm).await,
+        Verb::Remove { name, confirm } => verbs::remove::<Hosts>(&session, &name, confirm).await,
     }
 }
 

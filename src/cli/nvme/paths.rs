@@ -7,9 +7,11 @@ use pflex_proto::{
 };
 
 use crate::{
-    cli::shared::id_to_name_lookup::list_all,
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
 };
 
 const FRESH: Freshness = Freshness::Linearizable;

@@ -9,9 +9,9 @@ use pflex_proto::{
 
 use super::texts;
 use crate::{
-    cli::CommandEnv,
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    cli::env::CommandEnv,
+    connection::session::{Freshness, Session},
     output::{Document, Record},
 };
 

@@ -1,15 +1,16 @@
 //! `pflex pool create`.
 
 use clap::ValueEnum;
-use pflex_admin::pool::{Protection, Scheme, parse_compression, scheme_message};
+use pflex_admin::pool::{Scheme, parse_compression, scheme_message};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{Compression, CreatePoolRequest, WritePolicy};
 
-use super::{parse_power_of_two, pg_split::fetch_pool, warn_of_min_in_sync};
+use super::{parse_power_of_two, warn_of_min_in_sync};
 use crate::{
+    base::error::{Exit, Failure},
     cli::help::name_completion::NameKind,
-    error::{Exit, Failure},
-    mdm_client::Session,
+    connection::session::Session,
+    steps::pool::report_protection,
 };
 
 const DEFAULT_COPIES: u32 = 2;
@@ -64,19 +65,6 @@ pub(super) async fn run(session: &Session, args: Args) -> Result<(), Failure> {
         report_protection(session, &pool.name).await?;
     }
     warn_of_min_in_sync(&pool);
-    Ok(())
-}
-
-/// Says what a coded pool survives, and whether it can heal.
-pub(crate) async fn report_protection(session: &Session, name: &str) -> Result<(), Failure> {
-    let row = fetch_pool(session, &format!("show pool {name}"), name).await?;
-    if let Some(Protection { scheme, healing }) = Protection::of(&row) {
-        eprintln!("pool {name} {scheme}");
-        match healing {
-            Ok(text) => eprintln!("pool {name} {text}"),
-            Err(text) => eprintln!("warning: pool {name} {text}"),
-        }
-    }
     Ok(())
 }
 

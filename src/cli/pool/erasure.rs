@@ -3,8 +3,8 @@
 use pflex_proto::pb::{CodedSpace, Compression, Pool, PoolRow};
 
 use crate::{
+    base::units::format_size,
     output::{Record, Value},
-    units::format_size,
 };
 
 /// Adds the fields of coded pools. In a replicated pool they are null, but for the compression.

@@ -2,11 +2,10 @@
 
 pub(super) mod create;
 pub(super) mod erasure;
-pub(super) mod pg_list_and_promote;
+pub(super) mod pg;
 pub(super) mod pg_split;
 pub(super) mod rebalance;
-pub(super) mod rebuild_progress;
-pub(super) mod rebuild_status_and_rate;
+pub(super) mod rebuild;
 pub(super) mod scrub;
 pub(super) mod set_copies;
 mod thresholds;
@@ -23,17 +22,17 @@ use super::{
     CommandEnv,
     help::name_completion::NameKind,
     shared::{
-        generic_subcommands::{self, ObjectKind},
-        id_to_name_lookup::{Names, freshness},
         label_selector::ListArgs,
-        watch_and_stale_flags::ViewArgs,
+        lookup::Names,
+        verbs::{self, ObjectKind},
+        view::ViewArgs,
     },
 };
 use crate::{
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_client::Session,
+    base::error::Failure,
+    connection::{lists::freshness, session::Session},
     output::{Record, Value},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]
@@ -164,42 +163,42 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create(args) => {
             let name = args.name.clone();
             create::run(&session, args).await?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
-        Verb::List { view } => generic_subcommands::list::<Pools>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<Pools>(env, &session, &name, &view).await,
+        Verb::List { view } => verbs::list::<Pools>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<Pools>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            generic_subcommands::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
+            verbs::rename::<Pools>(env, &session, RenameKind::Pool, &name, &new_name).await
         }
         Verb::SetPgs { name, count } => {
             pg_split::run(env, &session, &name, count).await?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetCopies { name, how } => {
             set_copies::run(env, &session, &name, how).await?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetCompression { name, compression } => {
             let request = SetCompressionRequest { request: None, pool: name.clone(), compression: compression.into() };
             mdm_write!(session, &format!("set the compression of pool {name}"), Admin.set_compression(request))?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetMinInSync { name, replicas } => {
             let what = format!("set the minimum of in-sync replicas of pool {name}");
             let request = SetMinInSyncRequest { request: None, pool: name.clone(), min_in_sync: replicas };
             warn_of_min_in_sync(&mdm_write!(session, &what, Admin.set_min_in_sync(request))?);
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetThresholds { name, levels } => {
             thresholds::run(&session, &name, levels).await?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::Rebalance { name, how } => rebalance::run(env, &session, &name, &how).await,
         Verb::Scrub { name, wait } => {
             scrub::run(env, &session, &name, wait).await?;
-            generic_subcommands::print::<Pools>(env, &session, &name).await
+            verbs::print::<Pools>(env, &session, &name).await
         }
-        Verb::Delete { name, confirm } => generic_subcommands::remove::<Pools>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => verbs::remove::<Pools>(&session, &name, confirm).await,
     }
 }
 

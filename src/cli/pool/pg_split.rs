@@ -3,17 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{PoolRow, SetPgCountRequest};
+use pflex_admin::mdm_write;
+use pflex_proto::pb::SetPgCountRequest;
 
 use crate::{
-    cli::{
-        CommandEnv,
-        shared::id_to_name_lookup::{expect_one, list_named},
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
+    cli::env::CommandEnv,
+    connection::session::Session,
+    steps::pool::fetch_pool,
 };
 
 /// The MDM's limit on PGs per pool. Checked here too, because the MDM would reject a larger target only after all the
@@ -89,11 +89,6 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, target:
 /// the valid counts.
 fn next_pg_count(current: u32, target: u32) -> u32 {
     if target > current { current.saturating_mul(2) } else { target }
-}
-
-pub(crate) async fn fetch_pool(session: &Session, what: &str, name: &str) -> Result<PoolRow, Failure> {
-    let fresh = Freshness::Linearizable;
-    expect_one(mdm_read!(session, what, fresh, Admin.list_pools(list_named(fresh, name)))?.pools, "pool", name)
 }
 
 #[cfg(test)]

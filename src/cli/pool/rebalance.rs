@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{ListRebuildsRequest, PlanRebalanceReply, PlanRebalanceRequest, RebalanceRequest};
 
-use super::rebuild_progress;
 use crate::{
-    cli::{CommandEnv, shared::id_to_name_lookup::Names},
-    confirm,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::{
+        error::{Exit, Failure},
+        units::{format_duration, format_size},
+    },
+    cli::{env::CommandEnv, shared::lookup::Names},
+    connection::session::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
-    units::{format_duration, format_size},
+    steps::{change, rebuild_progress},
 };
 
 /// Default timeout of `--wait`: rebalancing a large pool takes hours.
@@ -39,7 +40,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &
     if args.dry_run {
         // Print the rebalance plan first: a read-only user may see it, but fails the permission check that follows.
         dry_run(env, session, &what, pool).await?;
-        return confirm::dry_run(session, start).await;
+        return change::dry_run(session, start).await;
     }
     let moves = start(session).await?.moves;
     match moves {

@@ -9,15 +9,17 @@ use pflex_proto::{
 };
 
 use crate::{
-    cli::{
-        CommandEnv,
-        shared::id_to_name_lookup::{expect_one, list_named},
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    cli::env::CommandEnv,
+    connection::{
+        lists::{expect_one, list_named},
+        session::{Freshness, Session},
+    },
     output::{Record, Value},
-    progress::{Progress, Unit},
-    units::format_duration,
+    terminal::progress::{Progress, Unit},
 };
 
 /// Default timeout of `--wait`. It suits small pools; scrubbing a large one takes days at the default rate.

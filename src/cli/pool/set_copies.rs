@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 use pflex_admin::mdm_write;
 use pflex_proto::pb::SetCopiesRequest;
 
-use super::{pg_split::fetch_pool, rebuild_progress};
 use crate::{
-    cli::CommandEnv,
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::Session,
+    base::error::{Exit, Failure},
+    cli::env::CommandEnv,
+    connection::session::Session,
+    steps::{change::run_confirmed, pool::fetch_pool, rebuild_progress},
+    terminal::confirm::ConfirmArgs,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -3,7 +3,7 @@
 use pflex_admin::mdm_write;
 use pflex_proto::pb::SetPoolThresholdsRequest;
 
-use crate::{error::Failure, mdm_client::Session};
+use crate::{base::error::Failure, connection::session::Session};
 
 #[derive(clap::Args, Debug)]
 pub(in crate::cli) struct Args {

@@ -19,19 +19,24 @@ use super::{
     CommandEnv,
     help::name_completion::NameKind,
     shared::{
-        id_to_name_lookup::{expect_one, list_all, list_named},
         transfer_fields as fields,
-        wait_for_transfer::{Pending, Wait},
-        watch_and_stale_flags::ViewArgs,
+        transfer_wait::{Pending, Wait},
+        view::ViewArgs,
     },
     snapshot,
 };
 use crate::{
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::{
+        error::Failure,
+        units::{parse_duration, parse_name_and_value, parse_rate},
+    },
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::{parse_duration, parse_name_and_value, parse_rate},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 const FRESH: Freshness = Freshness::Linearizable;

@@ -3,9 +3,9 @@
 use pflex_proto::pb::{Divergence, ReplicatedVolume, Replication, ReplicationRole, ReplicationState};
 
 use crate::{
+    base::units::{format_size, format_time},
     cli::shared::transfer_fields as fields,
     output::{Record, Value},
-    units::{format_size, format_time},
 };
 
 pub(in crate::cli) fn record(replication: &Replication) -> Record {

@@ -11,22 +11,28 @@ use pflex_proto::pb::{
 
 use super::FRESH;
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        text_file,
+        units::{format_duration, parse_duration, parse_name_and_value},
+    },
     cli::{
-        CommandEnv, Target,
+        Target,
+        env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
-            id_to_name_lookup::{expect_one, list_all, list_named},
             transfer_fields as fields,
-            wait_for_transfer::{Pending, Wait},
-            watch_and_stale_flags::ViewArgs,
+            transfer_wait::{Pending, Wait},
+            view::ViewArgs,
         },
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    read_text_file,
-    units::{format_duration, parse_duration, parse_name_and_value},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 /// Default limit of `peer add --wait`. Pairing takes seconds, so a longer wait means a wrong address or a firewall.
@@ -142,7 +148,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             let mut peer = match existing {
                 Some(peer) => peer,
                 None => {
-                    let token = read_text_file::secret_file("token file", &token_file)?;
+                    let token = text_file::secret_file("token file", &token_file)?;
                     let request = AddPeerRequest { request: None, peer: name, settings: Some(settings.into()), token };
                     mdm_write!(session, &what, Replications.add_peer(request))?
                 }

@@ -11,15 +11,18 @@ use super::{
     peer, pending,
 };
 use crate::{
-    cli::{
-        CommandEnv,
-        shared::{transfer_fields as fields, transfer_fields::format_age, wait_for_transfer::Wait},
+    base::{
+        error::{Exit, Failure},
+        units::format_time,
     },
-    confirm::{ConfirmArgs, dry_run, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::Session,
+    cli::{
+        env::CommandEnv,
+        shared::{transfer_fields as fields, transfer_fields::format_age, transfer_wait::Wait},
+    },
+    connection::session::Session,
     output::Document,
-    units::format_time,
+    steps::change::{dry_run, run_confirmed},
+    terminal::confirm::ConfirmArgs,
 };
 
 pub(super) async fn switchover(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use pflex_admin::mdm_read;
 use pflex_proto::pb::{EntityKind, ListPropertiesRequest};
 
-use super::watch_and_stale_flags::ViewArgs;
+use super::view::ViewArgs;
 use crate::{
-    cli::CommandEnv,
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    cli::env::CommandEnv,
+    connection::session::{Freshness, Session},
     output::{Document, Record, Value},
 };
 

@@ -1,8 +1,9 @@
 //! Code shared by many commands: name lookup, the list/show/rename/delete verbs, `-l`, `--watch` and `--stale`.
 
-pub(super) mod generic_subcommands;
-pub(super) mod id_to_name_lookup;
+pub(super) mod console;
 pub(super) mod label_selector;
+pub(super) mod lookup;
 pub(super) mod transfer_fields;
-pub(super) mod wait_for_transfer;
-pub(super) mod watch_and_stale_flags;
+pub(super) mod transfer_wait;
+pub(super) mod verbs;
+pub(super) mod view;

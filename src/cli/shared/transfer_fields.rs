@@ -6,7 +6,7 @@ use pflex_proto::{
     pb::{NewestBackup, TransferProgress},
 };
 
-use crate::{output::Value, units::format_size};
+use crate::{base::units::format_size, output::Value};
 
 pub(crate) fn text(text: &str) -> Value {
     Some(text).filter(|text| !text.is_empty()).into()
@@ -42,7 +42,7 @@ pub(crate) fn progress(progress: Option<TransferProgress>) -> Value {
         ("total_bytes", progress.total_bytes.map(Value::Bytes).into()),
         ("bytes_per_second", Value::Bytes(progress.bytes_per_second)),
     ];
-    Value::Object(fields).labelled(super::wait_for_transfer::describe_progress(progress))
+    Value::Object(fields).labelled(super::transfer_wait::describe_progress(progress))
 }
 
 /// Formats an age or lag, without fractions above a second.

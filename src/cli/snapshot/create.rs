@@ -7,9 +7,11 @@ use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume};
 
 use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::Session,
-    units::parse_duration,
+    base::{
+        error::{Exit, Failure},
+        units::parse_duration,
+    },
+    connection::session::Session,
 };
 
 #[derive(clap::Args, Debug)]

@@ -3,8 +3,8 @@
 //! A snapshot is a volume named `VOLUME@NAME`, so `pflex volume` maps, renames and clones it.
 
 mod create;
-mod restore_deleted_volume;
 pub(super) mod schedule;
+mod undelete;
 
 use std::time::Duration;
 
@@ -21,20 +21,22 @@ use pflex_proto::{
 use super::{
     CommandEnv, attach,
     help::name_completion::NameKind,
-    shared::{
-        id_to_name_lookup::{Names, expect_one, list_named},
-        label_selector::ListArgs,
-        watch_and_stale_flags::ViewArgs,
-    },
+    shared::{label_selector::ListArgs, lookup::Names, view::ViewArgs},
     transfer::snapshot_diff,
-    volume::space_usage_columns,
+    volume::space_columns,
 };
 use crate::{
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::{
+        error::{Exit, Failure},
+        units::parse_duration,
+    },
+    connection::{
+        lists::{expect_one, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
-    units::parse_duration,
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 /// Longer than the MDM waits for the servers to confirm a new snapshot (the snapshot barrier), so that the command
@@ -135,7 +137,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let SnapshotsReply { snapshots, levels, .. } =
                     fetch_all_pages(&session, fresh, volume.as_deref().unwrap_or_default(), group).await?;
                 let with_details = |(record, snapshot): (Record, &Volume)| {
-                    space_usage_columns::with_allocation(record, snapshot).wide(
+                    space_columns::with_allocation(record, snapshot).wide(
                         "level",
                         "LEVEL",
                         levels.get(&snapshot.id).map(|level| level + 1),
@@ -150,7 +152,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let snapshot = find(&session, view.freshness(), &snapshot).await?;
                 let record = record(&snapshot, &Names::sdcs(&session, view.freshness()).await?);
-                Ok(Document::One(space_usage_columns::with_usage(record, &session, view.freshness(), &snapshot).await?))
+                Ok(Document::One(space_columns::with_usage(record, &session, view.freshness(), &snapshot).await?))
             })
             .await
         }
@@ -267,8 +269,8 @@ async fn delete(
 async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
     let RestoreArgs { snapshot, to, safety_name, no_safety_snapshot, while_mapped, confirm } = args;
     let found = find(session, FRESH, &snapshot).await?;
-    if to.is_none() && restore_deleted_volume::is_volume_deleted(session, &found).await? {
-        return restore_deleted_volume::run(env, session, found, confirm).await;
+    if to.is_none() && undelete::is_volume_deleted(session, &found).await? {
+        return undelete::run(env, session, found, confirm).await;
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let what = format!("restore snapshot {snapshot}");

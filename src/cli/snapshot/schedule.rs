@@ -12,21 +12,26 @@ use pflex_proto::pb::{
 };
 
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        units::parse_minutes,
+    },
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::{expect_one, freshness, list_named},
             label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::{expect_one, freshness, list_named},
+        session::{Freshness, Session},
+    },
     output::{Record, Value},
-    units::parse_minutes,
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 const DAY_MINUTES: u32 = 24 * 60;
@@ -224,13 +229,13 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             name
         }
         Verb::Unassign { volumes } => return assign(&session, "", volumes).await,
-        Verb::List { view } => return generic_subcommands::list::<Schedules>(env, &session, &view).await,
-        Verb::Show { name, view } => return generic_subcommands::show::<Schedules>(env, &session, &name, &view).await,
+        Verb::List { view } => return verbs::list::<Schedules>(env, &session, &view).await,
+        Verb::Show { name, view } => return verbs::show::<Schedules>(env, &session, &name, &view).await,
         Verb::Delete { name, confirm } => {
-            return generic_subcommands::remove::<Schedules>(&session, &name, confirm).await;
+            return verbs::remove::<Schedules>(&session, &name, confirm).await;
         }
     };
-    generic_subcommands::print::<Schedules>(env, &session, &changed).await
+    verbs::print::<Schedules>(env, &session, &changed).await
 }
 
 /// Sends the change that `fill` describes, and returns the schedule's name afterwards.

@@ -9,7 +9,7 @@ use std::{
 pub(super) use pflex_support_bundle::Part;
 use tempfile::NamedTempFile;
 
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 pub(super) struct Archive {
     path: PathBuf,

@@ -4,8 +4,8 @@
 //! collection continues. Files are collected by name, never by directory, and secrets are redacted.
 
 mod archive;
-mod collect_cluster_state;
-mod collect_host_info;
+mod cluster_state;
+mod host_info;
 mod redact;
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
@@ -15,9 +15,11 @@ use tokio::process::Command;
 
 use super::{CommandEnv, Target};
 use crate::{
-    error::{Failure, one_line},
+    base::{
+        error::{Failure, one_line},
+        units::parse_since,
+    },
     output::{Document, Record, Value},
-    units::parse_since,
 };
 use archive::{Archive, Part};
 
@@ -48,8 +50,8 @@ pub(super) struct Args {
 
 pub(super) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let mut archive = Archive::create(&args.file)?;
-    collect_host_info::collect(&mut archive, &args, env).await?;
-    collect_cluster_state::collect(&mut archive, args.since, env).await?;
+    host_info::collect(&mut archive, &args, env).await?;
+    cluster_state::collect(&mut archive, args.since, env).await?;
     let (bytes, missing) = archive.finish()?;
     if !missing.is_empty() {
         eprintln!("some parts could not be collected; missing.txt in the archive says why");

@@ -29,10 +29,9 @@ use self::{
     view::{By, Column, View},
 };
 use crate::{
-    cli::{CommandEnv, Target, transfer::cleanup_on_signal::Signals},
-    error::Failure,
+    base::{error::Failure, signals::Signals, units::parse_timeout},
+    cli::{Target, env::CommandEnv},
     output::{self, Format},
-    units::parse_timeout,
 };
 
 /// The statistics requests time out within one interval, and a shorter one would report busy processes as silent.

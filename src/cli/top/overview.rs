@@ -11,10 +11,13 @@ use tokio::sync::watch;
 
 use super::rates::Kind;
 use crate::{
-    cli::{cluster, shared::id_to_name_lookup::list_all, volume::move_and_flatten},
-    error::Failure,
-    mdm_client::{Freshness, Session},
-    units::format_size,
+    base::{error::Failure, units::format_size},
+    cli::volume::moves,
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
 };
 
 /// Limits the load that a short interval puts on the MDM leader.
@@ -68,11 +71,11 @@ pub(super) struct Process {
 
 pub(super) async fn fetch(session: &Session) -> Result<Overview, Failure> {
     let fresh = Freshness::Linearizable;
-    let status = cluster::fetch_status(session, fresh).await?;
+    let status = fetch_status(session, fresh).await?;
     let request = ListRebuildsRequest { stale: false, pool: String::new(), unfinished: true };
     let rebuilds = mdm_read!(session, "list rebuilds", fresh, Work.list_rebuilds(request))?.rebuilds;
     let pools = mdm_read!(session, "list pools", fresh, Admin.list_pools(list_all(fresh)))?.pools;
-    let moves = move_and_flatten::running_moves(session).await?;
+    let moves = moves::running_moves(session).await?;
     Ok(overview(status, &rebuilds, &pools, &moves))
 }
 
@@ -137,11 +140,11 @@ fn rebuild_job(row: &RebuildRow) -> Job {
 fn move_job(row: &ShowMoveReply) -> Option<Job> {
     let moving = row.moving.as_ref()?;
     Some(Job {
-        kind: move_and_flatten::kind(&row.pool, moving).to_owned(),
+        kind: moves::kind(&row.pool, moving).to_owned(),
         pool: moving.to_pool.clone(),
         volume: Some(row.volume.as_ref()?.name.clone()),
         state: if moving.trouble.is_empty() { "running" } else { "waiting" }.to_owned(),
-        progress: move_and_flatten::progress(moving),
+        progress: moves::progress(moving),
     })
 }
 

@@ -9,7 +9,7 @@ use super::{
     rates::Load,
     view::{By, Column, Row, View},
 };
-use crate::units::{format_size, format_time};
+use crate::base::units::{format_size, format_time};
 
 /// The header shows this many jobs and this many health reasons, to leave room for the table.
 const MAX_HEADER_ITEMS: usize = 3;

@@ -5,18 +5,21 @@ use std::time::{Duration, Instant};
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{ConvertDeviceRequest, Device, MetadataLocation};
 
-use super::drain::WAIT_TIMEOUT;
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::id_to_name_lookup::{list_all, list_named},
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
     },
-    confirm::{ConfirmArgs, confirm_local},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    progress::{Progress, Unit},
-    units::format_duration,
+    cli::{env::CommandEnv, help::name_completion::NameKind},
+    connection::{
+        lists::{list_all, list_named},
+        session::{Freshness, Session},
+    },
+    steps::drain::WAIT_TIMEOUT,
+    terminal::{
+        confirm::{ConfirmArgs, confirm_local},
+        progress::{Progress, Unit},
+    },
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

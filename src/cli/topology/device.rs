@@ -14,19 +14,19 @@ use pflex_proto::{
 
 use super::{convert, device_stats, drain};
 use crate::{
+    base::error::{Exit, Failure},
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{Names, list_all, list_named},
-            label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
-        },
+        shared::{label_selector::ListArgs, lookup::Names, view::ViewArgs},
     },
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::{list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
+    steps::{change::run_confirmed, drain::DrainTarget},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]
@@ -136,7 +136,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Convert(args) => convert::run(env, &session, args).await,
         Verb::Drain { id, how } => {
-            drain::run(env, &session, &drain::DrainTarget::Device(id), &how).await?;
+            drain::run(env, &session, &DrainTarget::Device(id), &how).await?;
             env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Reset { id, as_it_is, confirm } => reset(&session, id, as_it_is, confirm).await,

@@ -5,18 +5,13 @@ use pflex_common::net::TlsContext;
 use pflex_proto::pb::{DeviceStats, Latency, SdsRow};
 
 use crate::{
-    cli::{
-        CommandEnv,
-        shared::{
-            id_to_name_lookup::{list_all, list_named},
-            watch_and_stale_flags::ViewArgs,
-        },
-        topology::probe::for_table,
+    base::{error::Failure, units::format_size},
+    cli::{env::CommandEnv, shared::view::ViewArgs, topology::probe::for_table},
+    connection::{
+        lists::{list_all, list_named},
+        session::Session,
     },
-    error::Failure,
-    mdm_client::Session,
     output::{Document, Record, Value},
-    units::format_size,
 };
 
 pub(crate) async fn show(

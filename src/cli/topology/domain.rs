@@ -5,20 +5,19 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, EntityKind, ListRequest, RenameKind};
 
 use crate::{
+    base::error::Failure,
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::freshness,
             label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
     },
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_client::Session,
+    connection::{lists::freshness, session::Session},
     output::Record,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]
@@ -69,14 +68,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
             mdm_write!(session, &what, Admin.create_domain(request))?;
-            generic_subcommands::print::<Domains>(env, &session, &name).await
+            verbs::print::<Domains>(env, &session, &name).await
         }
-        Verb::List { view } => generic_subcommands::list::<Domains>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<Domains>(env, &session, &name, &view).await,
+        Verb::List { view } => verbs::list::<Domains>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<Domains>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            generic_subcommands::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
+            verbs::rename::<Domains>(env, &session, RenameKind::Domain, &name, &new_name).await
         }
-        Verb::Delete { name, confirm } => generic_subcommands::remove::<Domains>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => verbs::remove::<Domains>(&session, &name, confirm).await,
     }
 }
 

@@ -1,22 +1,12 @@
 //! `pflex sds drain` and `pflex device drain`: empties a server or device before its removal. The MDM checks that the
 //! remaining devices can hold the replicas and moves them without ever reducing redundancy.
 
-use std::time::{Duration, Instant};
-
-use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest};
-
 use crate::{
-    cli::{CommandEnv, pool::rebuild_progress},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    progress::{Progress, Unit},
-    units::format_duration,
+    base::error::Failure,
+    cli::env::CommandEnv,
+    connection::session::Session,
+    steps::drain::{DrainTarget, progress, request, wait},
 };
-
-/// Default timeout of `--wait`: moving all replicas off a server takes hours.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
@@ -26,41 +16,6 @@ pub(crate) struct Args {
     /// Cancel the drain. Replicas that have not moved yet stay in place.
     #[arg(long)]
     cancel: bool,
-}
-
-/// The server or device that a drain command moves all replicas off.
-#[derive(Debug)]
-pub(crate) enum DrainTarget {
-    Sds(String),
-    Device(u32),
-}
-
-impl DrainTarget {
-    fn label(&self) -> String {
-        match self {
-            Self::Sds(name) => format!("server {name}"),
-            Self::Device(id) => format!("device {id}"),
-        }
-    }
-
-    /// The values of `sds` and `device_id` in a drain request for this server or device.
-    fn request_fields(&self) -> (String, u32) {
-        match self {
-            Self::Sds(name) => (name.clone(), 0),
-            Self::Device(id) => (String::new(), *id),
-        }
-    }
-
-    /// What to do with the server or device once it is drained.
-    fn next_step(&self) -> String {
-        match self {
-            Self::Sds(name) => format!("remove it with `pflex sds remove {name}`"),
-            Self::Device(id) => format!(
-                "remove it with `pflex device remove {id}`, or give it to another pool with `pflex device add {id} \
-                 --pool POOL`"
-            ),
-        }
-    }
 }
 
 pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarget, args: &Args) -> Result<(), Failure> {
@@ -78,78 +33,4 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, object: &DrainTarge
         _ => eprintln!("{label} is draining: {}; follow the progress with `pflex rebuild list`", progress(&reply)),
     }
     Ok(())
-}
-
-/// Starts or cancels a drain.
-pub(crate) async fn request(session: &Session, object: &DrainTarget, cancel: bool) -> Result<DrainReply, Failure> {
-    let what = format!("drain {}", object.label());
-    let (sds, device_id) = object.request_fields();
-    let request = DrainRequest { request: None, sds, device_id, cancel };
-    mdm_write!(session, &what, Topology.drain(request))
-}
-
-/// Shows the progress until no replica is left.
-pub(crate) async fn wait(
-    session: &Session,
-    object: &DrainTarget,
-    mut reply: DrainReply,
-    timeout: Option<Duration>,
-) -> Result<DrainReply, Failure> {
-    let label = object.label();
-    let limit = timeout.unwrap_or(WAIT_TIMEOUT);
-    let what = format!("drain {label}");
-    let deadline = Instant::now() + limit;
-    let mut last_message = String::new();
-    let mut bar = Progress::new("drain", Unit::Count("replicas"));
-    let mut total = 0;
-    while reply.copies_left > 0 {
-        let missing = progress(&reply);
-        if Instant::now() >= deadline {
-            let why = format!("{what}: timed out after {}: {missing}", format_duration(limit));
-            return Err(
-                Failure::new(Exit::TimedOut, why).remedy("the drain continues; follow it with `pflex rebuild list`")
-            );
-        }
-        if bar.is_visible() {
-            total = reply.copies_left.max(total);
-            bar.set_copy_rate(rebuild_progress::drain_rate(session).await);
-            bar.set(total - reply.copies_left, Some(total));
-            bar.describe(&[], &reply.waits_for);
-        } else if missing != last_message {
-            eprintln!("{label}: {missing}");
-            last_message = missing;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let (sds, device_id) = object.request_fields();
-        let fresh = Freshness::Linearizable;
-        reply =
-            mdm_read!(session, &what, fresh, Topology.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
-        if !reply.draining {
-            return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
-        }
-    }
-    Ok(reply)
-}
-
-pub(crate) fn progress(reply: &DrainReply) -> String {
-    let replicas =
-        if reply.copies_left == 1 { "1 replica".to_owned() } else { format!("{} replicas", reply.copies_left) };
-    match reply.waits_for.as_slice() {
-        [] => format!("{replicas} left"),
-        waits => format!("{replicas} left ({})", waits.join("; ")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn progress_shows_remaining_replicas_and_blockers() {
-        let reply = DrainReply { draining: true, copies_left: 1, waits_for: Vec::new() };
-        assert_eq!(progress(&reply), "1 replica left");
-        let waits_for = vec!["2 replicas cannot move: their PGs are unavailable".to_owned()];
-        let reply = DrainReply { copies_left: 5, waits_for, ..reply };
-        assert_eq!(progress(&reply), "5 replicas left (2 replicas cannot move: their PGs are unavailable)");
-    }
 }

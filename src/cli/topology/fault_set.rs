@@ -6,20 +6,20 @@ use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{CreateFaultSetRequest, DeleteRequest, EntityKind, FaultSetRow, ListRequest, RenameKind};
 
 use crate::{
+    base::error::Failure,
     cli::{
-        CommandEnv,
+        env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::{Names, freshness},
             label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
+            lookup::Names,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
     },
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_client::Session,
+    connection::{lists::freshness, session::Session},
     output::{Record, Value},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]
@@ -74,14 +74,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
             mdm_write!(session, &what, Topology.create_fault_set(request))?;
-            generic_subcommands::print::<FaultSets>(env, &session, &name).await
+            verbs::print::<FaultSets>(env, &session, &name).await
         }
-        Verb::List { view } => generic_subcommands::list::<FaultSets>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<FaultSets>(env, &session, &name, &view).await,
+        Verb::List { view } => verbs::list::<FaultSets>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<FaultSets>(env, &session, &name, &view).await,
         Verb::Rename { name, new_name } => {
-            generic_subcommands::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
+            verbs::rename::<FaultSets>(env, &session, RenameKind::FaultSet, &name, &new_name).await
         }
-        Verb::Delete { name, confirm } => generic_subcommands::remove::<FaultSets>(&session, &name, confirm).await,
+        Verb::Delete { name, confirm } => verbs::remove::<FaultSets>(&session, &name, confirm).await,
     }
 }
 

@@ -8,16 +8,17 @@ use clap::Subcommand;
 use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{MaintenanceReply, MaintenanceRequest, ShowDrainRequest};
 
-use super::drain;
 use crate::{
-    cli::{
-        CommandEnv,
-        help::name_completion::NameKind,
-        shared::id_to_name_lookup::{expect_one, list_named},
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
+    cli::{env::CommandEnv, help::name_completion::NameKind},
+    connection::{
+        lists::{expect_one, list_named},
+        session::{Freshness, Session},
+    },
+    steps::drain,
 };
 
 /// Default timeout of `--wait`: enough for the replicas of a busy server to resync.

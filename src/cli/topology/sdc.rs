@@ -10,24 +10,27 @@ use pflex_proto::pb::{
 
 use super::sdc_stats;
 use crate::{
+    base::error::Failure,
     cli::{
-        CommandEnv, Target,
+        Target,
+        env::CommandEnv,
         health::component_columns,
         help::name_completion::NameKind,
         nvme,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::freshness,
             label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
         volume::wait_for_revocation,
     },
-    confirm::ConfirmArgs,
+    connection::{
+        lists::freshness,
+        session::{Freshness, Session},
+    },
     daemon::SdcArgs,
-    error::Failure,
-    mdm_client::{Freshness, Session},
     output::{Record, Value},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]
@@ -115,19 +118,19 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::List { view } => generic_subcommands::list::<Clients>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<Clients>(env, &session, &name, &view).await,
+        Verb::List { view } => verbs::list::<Clients>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<Clients>(env, &session, &name, &view).await,
         Verb::Stats { name, view } => sdc_stats::show(env, &session, name, &view).await,
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
             mdm_write!(session, &what, Admin.create_sdc(request))?;
-            generic_subcommands::print::<Clients>(env, &session, &name).await
+            verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
             mdm_write!(session, &format!("approve client {name}"), Admin.approve_sdc(request))?;
-            generic_subcommands::print::<Clients>(env, &session, &name).await
+            verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let started = Instant::now();
@@ -135,14 +138,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
             let reply = mdm_write!(session, &what, Admin.approve_sdc(request))?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
-            generic_subcommands::print::<Clients>(env, &session, &name).await
+            verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            generic_subcommands::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
+            verbs::rename::<Clients>(env, &session, RenameKind::Sdc, &name, &new_name).await
         }
         Verb::Remove { name, confirm } => {
             nvme::paths::warn_about_hosts_of(&session, &name).await?;
-            generic_subcommands::remove::<Clients>(&session, &name, confirm).await
+            verbs::remove::<Clients>(&session, &name, confirm).await
         }
     }
 }

@@ -9,19 +9,13 @@ use pflex_proto::pb::{SdcRow, VolumeStats};
 
 use super::device_stats::quantile;
 use crate::{
-    cli::{
-        CommandEnv,
-        nvme::is_host,
-        shared::{
-            id_to_name_lookup::{list_all, list_named},
-            watch_and_stale_flags::ViewArgs,
-        },
-        topology::probe::for_table,
+    base::{error::Failure, units::format_size},
+    cli::{env::CommandEnv, nvme::is_host, shared::view::ViewArgs, topology::probe::for_table},
+    connection::{
+        lists::{list_all, list_named},
+        session::Session,
     },
-    error::Failure,
-    mdm_client::Session,
     output::{Document, Record, Value},
-    units::format_size,
 };
 
 pub(crate) async fn show(

@@ -8,22 +8,27 @@ use pflex_proto::pb::{
 
 use super::{drain, maintenance};
 use crate::{
+    base::error::Failure,
     cli::{
-        CommandEnv, Target,
+        Target,
+        env::CommandEnv,
         health::component_columns,
         help::name_completion::NameKind,
         shared::{
-            generic_subcommands::{self, ObjectKind},
-            id_to_name_lookup::{Names, freshness},
             label_selector::ListArgs,
-            watch_and_stale_flags::ViewArgs,
+            lookup::Names,
+            verbs::{self, ObjectKind},
+            view::ViewArgs,
         },
     },
-    confirm::{ConfirmArgs, run_confirmed},
+    connection::{
+        lists::freshness,
+        session::{Freshness, Session},
+    },
     daemon::SdsArgs,
-    error::Failure,
-    mdm_client::{Freshness, Session},
     output::{Record, Value},
+    steps::{change::run_confirmed, drain::DrainTarget},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]
@@ -123,25 +128,25 @@ pub(crate) enum Verb {
 pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let session = env.session()?;
     match verb {
-        Verb::List { view } => generic_subcommands::list::<Servers>(env, &session, &view).await,
-        Verb::Show { name, view } => generic_subcommands::show::<Servers>(env, &session, &name, &view).await,
+        Verb::List { view } => verbs::list::<Servers>(env, &session, &view).await,
+        Verb::Show { name, view } => verbs::show::<Servers>(env, &session, &name, &view).await,
         Verb::Add { name, domain, fault_set, if_not_exists } => {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
             mdm_write!(session, &what, Admin.create_sds(request))?;
-            generic_subcommands::print::<Servers>(env, &session, &name).await
+            verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
-            generic_subcommands::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
+            verbs::rename::<Servers>(env, &session, RenameKind::Sds, &name, &new_name).await
         }
         Verb::Maintenance { verb } => {
             let name = maintenance::run(verb, env, &session).await?;
-            generic_subcommands::print::<Servers>(env, &session, &name).await
+            verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::Drain { name, how } => {
-            drain::run(env, &session, &drain::DrainTarget::Sds(name.clone()), &how).await?;
-            generic_subcommands::print::<Servers>(env, &session, &name).await
+            drain::run(env, &session, &DrainTarget::Sds(name.clone()), &how).await?;
+            verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::ConfirmOff { names, confirm } => {
             let servers = names.join(", ");
@@ -153,7 +158,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Verb::Remove { name, confirm } => generic_subcommands::remove::<Servers>(&session, &name, confirm).await,
+        Verb::Remove { name, confirm } => verbs::remove::<Servers>(&session, &name, confirm).await,
     }
 }
 

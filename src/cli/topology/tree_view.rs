@@ -11,15 +11,13 @@ use pflex_common::display::{
 use pflex_proto::pb::{Component, ComponentKind, ListRequest, TopologyRequest};
 
 use crate::{
-    cli::{
-        CommandEnv, Target,
-        health::component_columns,
-        shared::{id_to_name_lookup::list_all, watch_and_stale_flags::ViewArgs},
+    base::{error::Failure, units::format_size},
+    cli::{Target, env::CommandEnv, health::component_columns, shared::view::ViewArgs},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
     },
-    error::Failure,
-    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
-    units::format_size,
 };
 
 /// `pflex topology` lists at most this many volumes per pool and counts the rest.

@@ -16,25 +16,26 @@ use tokio::io::{AsyncWrite, BufWriter};
 
 use super::{
     FRESH, Format,
-    connect_to_sdc_nbd::{Client, ClientArgs},
+    client::{Client, ClientArgs},
     export_format::{self, Header, MAX_RECORD, Origin, Writer},
     extent_reader::ExtentReader,
     find_base_snapshot,
-    nbd_client::Disk,
     partial_file::PartialFile,
     raw_export::{self, Zeros},
     read_only_snapshot,
 };
 use crate::{
-    cli::{
-        help::name_completion::NameKind,
-        shared::id_to_name_lookup::{expect_one, list_named},
-        volume,
+    base::{
+        error::{Exit, Failure},
+        units::format_size,
     },
-    error::{Exit, Failure},
-    mdm_client::Session,
-    progress::{Progress, Unit},
-    units::format_size,
+    cli::{help::name_completion::NameKind, volume},
+    connection::{
+        lists::{expect_one, list_named},
+        session::Session,
+    },
+    host::nbd_client::Disk,
+    terminal::progress::{Progress, Unit},
 };
 
 #[derive(clap::Args, Debug)]

@@ -21,6 +21,8 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
+use crate::host::nbd_client::Record;
+
 pub(super) const MAGIC: [u8; 8] = *b"PFLEXVOL";
 const VERSION: u32 = 1;
 const HEADER: u32 = 1;
@@ -53,15 +55,6 @@ pub(super) struct Origin {
 #[derive(Debug, thiserror::Error)]
 #[error("the file was not written by `pflex volume export`")]
 pub(super) struct UnknownFormat(pub(super) [u8; 8]);
-
-/// One range of the volume in an export stream: data or zeros.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Record {
-    pub(super) offset: u64,
-    pub(super) length: u64,
-    /// The bytes of one range in a volume export stream; `None` for a range of zeros.
-    pub(super) data: Option<Vec<u8>>,
-}
 
 /// Splits data read from the volume at `offset` into runs of non-zero blocks and runs of zeros.
 pub(super) fn records(mut offset: u64, data: &[u8]) -> Vec<Record> {

@@ -2,11 +2,11 @@
 
 use std::{collections::VecDeque, io, ops::Range};
 
-use super::{
-    export_format::MAX_RECORD,
-    nbd_client::{BATCH, Disk},
+use super::export_format::MAX_RECORD;
+use crate::{
+    host::nbd_client::{BATCH, Disk},
+    terminal::progress::{Progress, Unit},
 };
-use crate::progress::{Progress, Unit};
 
 /// How many extents a scan keeps (16 MiB). The block status of the rest is requested again when the export gets there.
 const MAX_KEPT_EXTENTS: usize = 1 << 20;

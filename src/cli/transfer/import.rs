@@ -18,21 +18,23 @@ use pflex_proto::{
 
 use super::{
     FRESH, Format,
-    abandoned_import_cleanup::{self, PREFIX},
-    connect_to_sdc_nbd::{Client, ClientArgs},
+    client::{Client, ClientArgs},
     export::origin,
     export_format::Origin,
-    import_input_files::{self, ExportFile},
-    nbd_client::{BATCH, Disk},
+    input_files::{self, ExportFile},
+    leftovers::{self, PREFIX},
     raw_image::RawImage,
     raw_import,
 };
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        units::parse_size,
+    },
     cli::{help::name_completion::NameKind, snapshot, volume::new_key},
-    error::{Exit, Failure},
-    mdm_client::Session,
-    progress::{Progress, Unit},
-    units::parse_size,
+    connection::session::Session,
+    host::nbd_client::{BATCH, Disk},
+    terminal::progress::{Progress, Unit},
 };
 
 /// How often to check whether the servers have flattened the imported volume.
@@ -78,15 +80,15 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         (Format::Pflex, _) if size.is_some() || force => {
             return Err(Failure::new(Exit::Usage, "--size and --force are for raw images").remedy("give --format raw"));
         }
-        (Format::Pflex, _) => Input::Exports(import_input_files::read(files, &name).await?),
+        (Format::Pflex, _) => Input::Exports(input_files::read(files, &name).await?),
     };
     let client = Client::choose(session, client).await?;
-    abandoned_import_cleanup::remove_abandoned(session, &name).await?;
+    leftovers::remove_abandoned(session, &name).await?;
     let volume = create(session, &input, pool, key_file.as_deref()).await?;
     let mut is_complete = false;
     let import = async {
         mark(session, &volume, |it| it.import_target = Some(name.clone())).await?;
-        abandoned_import_cleanup::yield_to_earlier(session, &name, &volume).await?;
+        leftovers::yield_to_earlier(session, &name, &volume).await?;
         match input {
             Input::Exports(chain) => write_chain(session, &client, volume.clone(), chain).await?,
             Input::Raw(image) => raw_import::write(session, &client, volume.clone(), *image).await?,
@@ -106,17 +108,15 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         Ok(imported) => {
             eprintln!("imported {name}");
             // Fetch the volume again, because the MDM's reply to the rename still lists the import's temporary mapping.
-            Ok(abandoned_import_cleanup::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
+            Ok(leftovers::find(session, imported.id).await.ok().flatten().unwrap_or(imported))
         }
         Err(failure) if is_complete => {
             Err(failure.add_remedy(Some(format!("the data is in volume {} ({})", by_id(volume.id), volume.name))))
         }
-        Err(failure) => {
-            Err(failure.add_remedy(Some(match abandoned_import_cleanup::discard(session, volume.id).await {
-                Ok(()) => "nothing was imported".to_owned(),
-                Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
-            })))
-        }
+        Err(failure) => Err(failure.add_remedy(Some(match leftovers::discard(session, volume.id).await {
+            Ok(()) => "nothing was imported".to_owned(),
+            Err(_) => format!("volume {} is left over until the next import of {name}", volume.name),
+        }))),
     }
 }
 

@@ -3,16 +3,14 @@
 //! The CLI has no data path of its own. It maps the volume temporarily to a storage client and uses that client's NBD
 //! server, so tokens, limits and encryption apply as for any application.
 
-pub(super) mod abandoned_import_cleanup;
-pub(crate) mod cleanup_on_signal;
-pub(super) mod connect_to_sdc_nbd;
+pub(super) mod client;
 pub(super) mod export;
 mod export_format;
 mod extent_reader;
 mod file_signature;
 pub(super) mod import;
-mod import_input_files;
-pub(crate) mod nbd_client;
+mod input_files;
+pub(super) mod leftovers;
 pub(super) mod partial_file;
 mod raw_export;
 mod raw_image;
@@ -24,8 +22,8 @@ use pflex_proto::pb::Volume;
 
 use super::snapshot;
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::error::{Exit, Failure},
+    connection::session::{Freshness, Session},
 };
 
 const FRESH: Freshness = Freshness::Linearizable;

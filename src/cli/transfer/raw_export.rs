@@ -14,16 +14,20 @@ use rustix::{
 use tokio::sync::mpsc;
 
 use super::{
-    connect_to_sdc_nbd::Client,
-    export_format::{self, MAX_RECORD, Record},
+    client::Client,
+    export_format::{self, MAX_RECORD},
     extent_reader::ExtentReader,
-    nbd_client::{BATCH, Disk},
 };
 use crate::{
-    confirm::{ConfirmArgs, confirm_local},
-    error::{Exit, Failure},
-    progress::{Progress, Unit},
-    units::format_size,
+    base::{
+        error::{Exit, Failure},
+        units::format_size,
+    },
+    host::nbd_client::{BATCH, Disk, Record},
+    terminal::{
+        confirm::{ConfirmArgs, confirm_local},
+        progress::{Progress, Unit},
+    },
 };
 
 /// What an output gets for the zeros of the image.

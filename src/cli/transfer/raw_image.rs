@@ -16,11 +16,14 @@ use rustix::io::Errno;
 
 use super::{
     Format,
-    export_format::{self, MAX_RECORD, Record},
+    export_format::{self, MAX_RECORD},
     file_signature::Signature,
-    import_input_files::describe,
+    input_files::describe,
 };
-use crate::error::{Exit, Failure};
+use crate::{
+    base::error::{Exit, Failure},
+    host::nbd_client::Record,
+};
 
 pub(super) const BLOCK: u64 = BLOCK_SIZE as u64;
 

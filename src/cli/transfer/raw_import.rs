@@ -6,15 +6,15 @@ use pflex_proto::pb::Volume;
 use tokio::sync::mpsc;
 
 use super::{
-    connect_to_sdc_nbd::Client,
+    client::Client,
     import::resize,
-    nbd_client::BATCH,
     raw_image::{BLOCK, RawImage},
 };
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::Session,
-    progress::{Progress, Unit},
+    base::error::{Exit, Failure},
+    connection::session::Session,
+    host::nbd_client::BATCH,
+    terminal::progress::{Progress, Unit},
 };
 
 /// The size with which the volume is created. For an image of unknown length it grows with the data.

@@ -3,18 +3,16 @@
 use std::{io, ops::Range};
 
 use super::{
-    connect_to_sdc_nbd::{Client, ClientArgs},
-    find_base_snapshot,
-    nbd_client::Disk,
-    read_only_snapshot,
+    client::{Client, ClientArgs},
+    find_base_snapshot, read_only_snapshot,
 };
 use crate::{
-    cli::{CommandEnv, help::name_completion::NameKind},
-    error::Failure,
-    mdm_client::Session,
+    base::{error::Failure, units::format_size},
+    cli::{env::CommandEnv, help::name_completion::NameKind},
+    connection::session::Session,
+    host::nbd_client::Disk,
     output::{Document, Record, Value},
-    progress::{Progress, Unit},
-    units::format_size,
+    terminal::progress::{Progress, Unit},
 };
 
 #[derive(clap::Args, Debug)]

@@ -11,10 +11,13 @@ use pflex_proto::{
     pb::{Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, Volume},
 };
 
-use super::{FRESH, cleanup_on_signal::Signals};
+use super::FRESH;
 use crate::{
-    error::{Exit, Failure},
-    mdm_client::Session,
+    base::{
+        error::{Exit, Failure},
+        signals::Signals,
+    },
+    connection::session::Session,
 };
 
 /// Well below the time after which the MDM leader removes an unrenewed temporary mapping, which is at least 10 s.

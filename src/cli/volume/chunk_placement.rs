@@ -15,15 +15,15 @@ use pflex_proto::{
 
 use super::{CommandEnv, find};
 use crate::{
+    base::error::{Exit, Failure},
     cli::{
         help::name_completion::NameKind,
-        shared::{
-            id_to_name_lookup::{Names, list_all},
-            watch_and_stale_flags::ViewArgs,
-        },
+        shared::{lookup::Names, view::ViewArgs},
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
     output::{Document, Record, Value},
 };
 

@@ -10,11 +10,14 @@ use pflex_proto::{
 
 use super::find;
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        units::format_size,
+    },
     cli::snapshot,
-    confirm::{ConfirmArgs, confirm_local, dry_run, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_size,
+    connection::session::{Freshness, Session},
+    steps::change::{dry_run, run_confirmed},
+    terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
 /// The deletion of one volume.

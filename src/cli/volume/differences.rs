@@ -11,12 +11,18 @@ use pflex_proto::{
 
 use super::CommandEnv;
 use crate::{
-    cli::{cluster::fetch_status, help::name_completion::NameKind, shared::watch_and_stale_flags::WatchArgs},
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::{
+        error::{Exit, Failure},
+        units::{format_size, parse_size},
+    },
+    cli::{help::name_completion::NameKind, shared::view::WatchArgs},
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     output::{Document, Record, Value},
-    units::{format_size, parse_size},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -10,15 +10,13 @@ use pflex_proto::{
 };
 
 use crate::{
-    cli::{
-        CommandEnv,
-        backup::claims::volumes_of_claim,
-        cluster,
-        help::name_completion::NameKind,
-        shared::id_to_name_lookup::{expect_one, list_named},
+    base::error::{Exit, Failure},
+    cli::{backup::claims::volumes_of_claim, cluster, env::CommandEnv, help::name_completion::NameKind},
+    connection::{
+        lists::{expect_one, list_named},
+        session::{Freshness, Session},
+        status::fetch_status,
     },
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
     output::{self, Document, Format, Record, Value},
 };
 
@@ -59,7 +57,7 @@ pub(in crate::cli) struct ManifestArgs {
 }
 
 pub(super) async fn print(env: &CommandEnv, session: &Session, args: &ManifestArgs) -> Result<(), Failure> {
-    let cluster_id = cluster::cluster_id(&cluster::fetch_status(session, FRESH).await?);
+    let cluster_id = cluster::cluster_id(&fetch_status(session, FRESH).await?);
     let mut items = Vec::new();
     for (claim, volume) in claimed_volumes(session, args).await? {
         items.extend(objects(args, &cluster_id, &volume, &claim)?);

@@ -4,16 +4,16 @@ mod chunk_placement;
 mod delete;
 mod differences;
 mod manifest;
-mod map_and_access_limit;
-pub(super) mod move_and_flatten;
+mod map_wait;
+mod mapping;
+pub(super) mod moves;
 mod output_record;
-pub(super) mod overcommit_and_sharing_warnings;
 pub(super) mod protection_columns;
 mod rotate_key;
-pub(super) mod space_usage_columns;
+pub(super) mod space_columns;
 mod unmap;
 mod unused_mappings;
-mod wait_until_mapped;
+pub(super) mod warnings;
 
 use std::{
     path::{Path, PathBuf},
@@ -36,19 +36,24 @@ use super::{
     CommandEnv, attach,
     help::name_completion::NameKind,
     shared::{
-        id_to_name_lookup::{expect_one, list_all, list_named},
         label_selector::ListArgs,
-        watch_and_stale_flags::{ViewArgs, WatchArgs},
+        view::{ViewArgs, WatchArgs},
     },
     snapshot,
     transfer::{export, import},
 };
 use crate::{
-    confirm::{ConfirmArgs, run_confirmed},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::{
+        error::{Exit, Failure},
+        units::{format_size, parse_new_size, parse_rate, parse_volume_size},
+    },
+    connection::{
+        lists::{expect_one, list_all, list_named},
+        session::{Freshness, Session},
+    },
     output::{Document, Value},
-    units::{format_size, parse_new_size, parse_rate, parse_volume_size},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 pub(crate) use output_record::warn_without_data;
 pub(super) use unmap::wait_for_revocation;
@@ -146,10 +151,10 @@ pub(super) enum Verb {
     },
     /// Move a volume and its snapshots to another pool, online. This also converts between copies and erasure coding.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
-    Move(move_and_flatten::MoveArgs),
+    Move(moves::MoveArgs),
     /// Give a clone its own copy of the data that it shares with other volumes, online.
     #[command(after_help = "Example:\n  pflex volume flatten db-test --wait")]
-    Flatten(move_and_flatten::FlattenArgs),
+    Flatten(moves::FlattenArgs),
     /// List the running moves and flattens.
     #[command(after_help = "Example:\n  pflex volume moves --watch")]
     Moves(WatchArgs),
@@ -309,7 +314,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = mdm_write!(session, &what, Admin.create_volume(request))?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
-            overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
+            warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
         Verb::Clone { source, name } => {
@@ -318,13 +323,13 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let request = CloneVolumeRequest { request: None, source: source.clone(), name };
             let volume = mdm_write!(session, &what, Snapshots.clone_volume(request))?;
             protection_columns::warn_if_pinned(&session, &[source]).await;
-            overcommit_and_sharing_warnings::warn_if_overcommitted(&session, &volume).await;
+            warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
-        Verb::Move(args) => move_and_flatten::move_volume(env, &session, args).await,
+        Verb::Move(args) => moves::move_volume(env, &session, args).await,
         Verb::Manifest(args) => manifest::print(env, &session, &args).await,
-        Verb::Flatten(args) => move_and_flatten::flatten(env, &session, args).await,
-        Verb::Moves(watch) => watch.repeat(async || move_and_flatten::list(env, &session).await).await,
+        Verb::Flatten(args) => moves::flatten(env, &session, args).await,
+        Verb::Moves(watch) => watch.repeat(async || moves::list(env, &session).await).await,
         Verb::List { project, view } => {
             if let Some(name) = project.as_deref().filter(|name| !name.is_empty()) {
                 crate::cli::project::find(&session, view.freshness(), name).await?;
@@ -339,7 +344,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 warn_without_data(without_data.map(|volume| volume.name.as_str()));
                 let has_standby = reply.volumes.iter().any(protection_columns::is_standby);
                 let records = reply.volumes.iter().map(|volume| {
-                    let record = space_usage_columns::with_allocation(names.record(volume), volume);
+                    let record = space_columns::with_allocation(names.record(volume), volume);
                     protection_columns::with_standby(record, volume, has_standby)
                 });
                 Ok(records.collect())
@@ -351,7 +356,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
                 let record = Lookup::load(&session, fresh).await?.record(&volume);
-                let record = space_usage_columns::with_usage(record, &session, fresh, &volume).await?;
+                let record = space_columns::with_usage(record, &session, fresh, &volume).await?;
                 let record = protection_columns::with_protection(record, &session, fresh, &volume).await?;
                 let own =
                     session.admin(fresh).await?.attributes(EntityKind::Volume, volume.id).await.unwrap_or_default();
@@ -388,17 +393,17 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 exclusive,
                 ..Default::default()
             };
-            let reply = map_and_access_limit::map(&session, &what, request, access).await?;
+            let reply = mapping::map(&session, &what, request, access).await?;
             unmap::wait_for_revocation(&session, &what, ("mapped read-only", "writes"), started, &reply, wait).await?;
             let volume = reply.volume.unwrap_or_default();
             if wait {
-                wait_until_mapped::wait(&session, &what, &volume, &sdc).await?;
+                map_wait::wait(&session, &what, &volume, &sdc).await?;
             }
-            overcommit_and_sharing_warnings::warn_shared(&volume);
+            warnings::warn_shared(&volume);
             protection_columns::note_if_standby(&volume);
             print(env, &session, &volume).await
         }
-        Verb::AccessLimit { volume, limit } => map_and_access_limit::limit(env, &session, volume, limit).await,
+        Verb::AccessLimit { volume, limit } => mapping::limit(env, &session, volume, limit).await,
         Verb::Limits { volume, sdc, iops, bandwidth } => {
             let on = sdc.as_ref().map(|sdc| format!(" on client {sdc}")).unwrap_or_default();
             let what = format!("set the IO limits of volume {volume}{on}");
@@ -462,7 +467,7 @@ async fn resize(
         wait.run(session, &volume).await?;
     }
     if size > before {
-        overcommit_and_sharing_warnings::warn_if_overcommitted(session, &volume).await;
+        warnings::warn_if_overcommitted(session, &volume).await;
         if let Ok(Some(places)) = attach::where_attached(session, &volume).await {
             eprintln!("note: it is {places}; grow its file system there with resize2fs or xfs_growfs");
         }

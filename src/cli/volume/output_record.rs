@@ -4,9 +4,9 @@ use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
 
 use crate::{
-    cli::shared::id_to_name_lookup::Names,
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    cli::shared::lookup::Names,
+    connection::session::{Freshness, Session},
     output::{Record, Value},
 };
 

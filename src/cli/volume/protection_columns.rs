@@ -4,14 +4,16 @@ use pflex_admin::mdm_read;
 use pflex_proto::{id_in_place_of_name::id_of, pb::Volume};
 
 use crate::{
+    base::{error::Failure, units::format_time},
     cli::{
         replication::output_record::role_name,
-        shared::{id_to_name_lookup::list_all, transfer_fields as fields, transfer_fields::format_age},
+        shared::{transfer_fields as fields, transfer_fields::format_age},
     },
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
     output::{Record, Value},
-    units::format_time,
 };
 
 /// Whether a replication writes this volume. All other read-only volumes are snapshots.

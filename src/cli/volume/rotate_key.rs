@@ -17,9 +17,11 @@ use pflex_proto::pb::{ListClientKeysRequest, RewrapKeysRequest, RewrappedKey, Vo
 
 use super::{CommandEnv, NameKind, find, key_failure};
 use crate::{
-    cli::shared::id_to_name_lookup::list_all,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::error::{Exit, Failure},
+    connection::{
+        lists::list_all,
+        session::{Freshness, Session},
+    },
     output::{Document, Record},
 };
 

@@ -15,10 +15,12 @@ use pflex_proto::pb::MappingReply;
 
 use super::{CommandEnv, print};
 use crate::{
-    confirm::ask_yes_no,
-    error::{Exit, Failure},
-    mdm_client::Session,
-    units::format_duration,
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
+    connection::session::Session,
+    terminal::confirm::ask_yes_no,
 };
 
 pub(super) async fn run(

@@ -7,10 +7,12 @@ use pflex_admin::usage::{ClientUsage, PROBE_TIMEOUT};
 
 use super::{CommandEnv, find, print};
 use crate::{
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
     cli::snapshot,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
+    connection::session::{Freshness, Session},
 };
 
 #[derive(clap::Args, Clone, Copy, Debug)]

@@ -1,9 +1,9 @@
 //! Checks a daemon's configuration without starting it.
 //!
-//! The check uses the daemon's own parser, so the two cannot disagree. [`key_line_numbers`] finds line numbers,
+//! The check uses the daemon's own parser, so the two cannot disagree. [`key_lines`] finds line numbers,
 //! [`problem_messages`] formats errors, and [`warnings`] reports valid settings that look wrong on this host.
 
-mod key_line_numbers;
+mod key_lines;
 mod problem_messages;
 mod warnings;
 
@@ -13,8 +13,8 @@ use pflex_mdm::daemon::{MdmConfig, MdmConfigFile};
 use serde::de::DeserializeOwned;
 use toml::Table;
 
-use super::{Role, Settings, list_config_keys};
-pub(super) use key_line_numbers::KeyLines;
+use super::{Role, Settings, config_keys};
+pub(super) use key_lines::KeyLines;
 pub(crate) use problem_messages::Problem;
 pub(super) use problem_messages::deserialize_table;
 pub(crate) use warnings::unreachable_name;
@@ -61,10 +61,10 @@ fn guess_role(path: &Path, table: &Table) -> Option<Role> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let known = |role| {
         let keys = match role {
-            Role::Mdm => list_config_keys::field_names::<MdmConfigFile>(),
-            Role::Sds => list_config_keys::field_names::<pflex_sds::daemon::ConfigFile>(),
-            Role::Sdc => list_config_keys::field_names::<pflex_sdc::daemon::ConfigFile>(),
-            Role::Mgmt => list_config_keys::field_names::<pflex_mgmt::ConfigFile>(),
+            Role::Mdm => config_keys::field_names::<MdmConfigFile>(),
+            Role::Sds => config_keys::field_names::<pflex_sds::daemon::ConfigFile>(),
+            Role::Sdc => config_keys::field_names::<pflex_sdc::daemon::ConfigFile>(),
+            Role::Mgmt => config_keys::field_names::<pflex_mgmt::ConfigFile>(),
         };
         keys.iter().filter(|key| table.contains_key(**key)).count()
     };

@@ -9,7 +9,7 @@ use serde_path_to_error::Segment;
 use toml::{Table, Value};
 
 use super::KeyLines;
-use crate::{daemon::load_config_with_overrides::COMMON_KEYS, error::one_line};
+use crate::{base::error::one_line, daemon::config::COMMON_KEYS};
 
 /// Maximum problems reported for one configuration file; a file with more is probably the wrong file.
 const MAX_PROBLEMS: usize = 20;

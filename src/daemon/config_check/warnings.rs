@@ -7,7 +7,7 @@ use toml::Value;
 use uuid::Uuid;
 
 use super::{Problem, Settings};
-use crate::daemon::load_config_with_overrides::TLS_CERTIFICATES;
+use crate::daemon::config::TLS_CERTIFICATES;
 
 /// The port keys of all daemons. The prefix `listen_` overrides the bind address.
 const PORTS: [&str; 7] = ["api", "raft", "data", "control", "management", "nbd", "listen"];

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::error::Failure;
+use crate::base::error::Failure;
 
 macro_rules! embed {
     ($dir:literal: $($name:literal),*) => { &[$(($name, include_str!(concat!("../../../deploy/", $dir, $name)))),*] };

@@ -19,9 +19,9 @@ use serde::{Deserialize, Serialize};
 use super::{
     cluster_file::ClusterFile,
     down,
-    names_dirs_ports::{HOST, Layout},
+    layout::{HOST, Layout},
 };
-use crate::error::{Exit, Failure};
+use crate::base::error::{Exit, Failure};
 
 const STORE_IMAGE: &str = "docker.io/victoriametrics/victoria-metrics:v1.112.0";
 const STORE_FLAGS: [&str; 4] = [

@@ -24,30 +24,33 @@ use super::{
     child_processes::{self, Children},
     cluster_dir,
     cluster_file::ClusterFile,
+    configs, console,
     context_names::{self, ContextSwitch},
     dir_lock::DirLock,
-    down, generate_configs,
+    down,
     grafana::Grafana,
+    layout::{Counts, DirectoryNumbering, Kind, Layout, Process},
     mdm_members::Wanted,
-    names_dirs_ports::{Counts, DirectoryNumbering, Kind, Layout, Process},
     port_check,
-    provision_and_await_health::{self, StartupWaiter},
-    start_console,
+    provision::{self, StartupWaiter},
     startup_plan::{Plan, UpFlags, plan},
 };
 use crate::{
-    attach_service,
-    contexts_and_cluster_selection::{self, ContextFile},
+    args::{options::Options, target::Target},
+    base::{
+        error::{Exit, Failure},
+        trace::Trace,
+        units::format_size,
+    },
+    connection::{
+        address_cache,
+        contexts::{self, ContextFile},
+        logins,
+        session::{DEFAULT_TIMEOUT, Session},
+    },
     daemon,
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_address_cache,
-    mdm_and_context_flags::Target,
-    mdm_client::{DEFAULT_TIMEOUT, Session},
+    host::{attach_service, process::STOP_GRACE},
     output::{self, Document, Format, Record},
-    saved_logins,
-    trace_context::Trace,
-    units::format_size,
 };
 
 /// Default timeout of `pflex up`: a first start takes seconds, a resync after a crash longer.
@@ -110,7 +113,7 @@ async fn run(args: UpArgs, options: &Options, trace: Trace) -> Result<(), Failur
     let context = up.write_context();
     let console = match up.cluster_file.no_mgmt {
         true => None,
-        false => start_console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
+        false => console::start(&up.layout, &up.cluster_file, &mut up.children, &up.session).await,
     };
     up.print(&status, context, console, options.output.unwrap_or(Format::Table))?;
     let lost = if up.mdms_without_store.is_empty() {
@@ -241,7 +244,7 @@ impl Up {
     async fn start(&mut self, wanted: Wanted) -> Result<ClusterStatus, Failure> {
         self.has_grafana = self.start_grafana().await?;
         // Before the change is saved, so that an interrupted run is not taken for a complete one.
-        down::stop(&self.layout, &self.to_stop, down::STOP_GRACE)?;
+        down::stop(&self.layout, &self.to_stop, STOP_GRACE)?;
         let deadline = Instant::now() + self.timeout;
         self.create_files()?;
         self.forget_earlier_cluster();
@@ -258,15 +261,14 @@ impl Up {
         let whole = self.mdms_without_store.is_empty();
         let session = self.session.clone();
         let counts = self.plan.counts;
-        let quorum =
-            |status: &ClusterStatus| if whole { provision_and_await_health::check_quorum(status) } else { Ok(()) };
+        let quorum = |status: &ClusterStatus| if whole { provision::check_quorum(status) } else { Ok(()) };
         self.waiter(deadline).until(&session, quorum).await?;
         if complete {
             self.skip_removed(&session).await?;
         } else {
-            provision_and_await_health::create_domain(&session).await?;
+            provision::create_domain(&session).await?;
             if !self.cluster_file.old_layout {
-                provision_and_await_health::set_grace(&session).await?;
+                provision::set_grace(&session).await?;
             }
         }
         // Register the new servers and clients: all of them in a new cluster, or those that `--sds` and `--sdc` add.
@@ -274,8 +276,8 @@ impl Up {
         for process in self.to_start.iter().filter(|process| new(process)) {
             match process.kind {
                 Kind::Mdm | Kind::Mgmt => {}
-                Kind::Sds => provision_and_await_health::create_sds(&session, process.name()).await?,
-                Kind::Sdc => provision_and_await_health::create_sdc(&session, process.name()).await?,
+                Kind::Sds => provision::create_sds(&session, process.name()).await?,
+                Kind::Sdc => provision::create_sdc(&session, process.name()).await?,
             }
         }
         let new: Vec<_> =
@@ -293,34 +295,33 @@ impl Up {
         let opened = self.waiter(deadline).until_answering(&started, &tls).await?;
         self.waiter(deadline).until_serving(&session, &servers, &opened).await?;
         if !complete {
-            provision_and_await_health::create_pool(&session, &self.plan, self.cluster_file.old_layout).await?;
-            provision_and_await_health::create_volume(&session, clients.first().cloned()).await?;
-            provision_and_await_health::require_authentication(&session).await?;
+            provision::create_pool(&session, &self.plan, self.cluster_file.old_layout).await?;
+            provision::create_volume(&session, clients.first().cloned()).await?;
+            provision::require_authentication(&session).await?;
         }
-        let undersized_pools =
-            if complete { provision_and_await_health::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
+        let undersized_pools = if complete { provision::unrecoverable_pools(&session).await? } else { BTreeSet::new() };
         let own = [servers, clients.clone()].concat();
         let check_ready = |status: &ClusterStatus| {
-            provision_and_await_health::check_all_active(status, &clients)?;
+            provision::check_all_active(status, &clients)?;
             match (whole, complete) {
                 (false, _) => Ok(()),
                 (true, false) => {
                     let mdms: Vec<_> = status.members.iter().map(|member| format!("mdm{}", member.id)).collect();
-                    provision_and_await_health::check_all_active(status, &mdms)?;
-                    provision_and_await_health::check_healthy(status)
+                    provision::check_all_active(status, &mdms)?;
+                    provision::check_healthy(status)
                 }
                 // An existing cluster may have faults that `pflex up` cannot fix, so it need not be fully healthy.
-                (true, true) => provision_and_await_health::check_own_health(status, &own, &undersized_pools),
+                (true, true) => provision::check_own_health(status, &own, &undersized_pools),
             }
         };
         let status = self.waiter(deadline).until(&session, check_ready).await?;
-        if whole && let Err(why) = provision_and_await_health::check_healthy(&status) {
+        if whole && let Err(why) = provision::check_healthy(&status) {
             eprintln!("warning: all processes of this directory are running, but the cluster is {why}");
         }
         if !complete {
             if counts.sdc > 0 {
                 let address = self.nbd_address();
-                self.waiter(deadline).until_open(address, provision_and_await_health::VOLUME).await?;
+                self.waiter(deadline).until_open(address, provision::VOLUME).await?;
             }
             self.cluster_file.complete = true;
             self.cluster_file.save(self.layout.dir())?;
@@ -331,14 +332,14 @@ impl Up {
     /// Marks servers and clients that were removed from the cluster as never to be started, even if the name is added
     /// again: the cluster does not know their devices, and wiping those is the operator's decision.
     async fn skip_removed(&mut self, session: &Session) -> Result<(), Failure> {
-        let existing = provision_and_await_health::existing_components(session).await?;
+        let existing = provision::existing_components(session).await?;
         for process in self.layout.processes(self.plan.counts) {
             let known = process.kind == Kind::Mdm || existing.contains(&process.name());
             if known || !self.cluster_file.is_created(process) || self.cluster_file.is_removed(process) {
                 continue;
             }
             if self.to_start.contains(&process) {
-                down::stop(&self.layout, &[process], down::STOP_GRACE)?;
+                down::stop(&self.layout, &[process], STOP_GRACE)?;
                 self.children.forget(process);
                 self.to_start.retain(|other| *other != process);
             }
@@ -356,11 +357,11 @@ impl Up {
         self.cluster_file.save(self.layout.dir())?;
         for process in self.to_start.clone() {
             if !self.layout.config_file(process).exists() {
-                generate_configs::write(&self.layout, &self.cluster_file, process)?;
+                configs::write(&self.layout, &self.cluster_file, process)?;
             }
             if process.kind == Kind::Mdm && !self.cluster_file.is_created(process) && !self.cluster_file.joins(process)
             {
-                let file = generate_configs::mdm(&self.layout, &self.cluster_file, process);
+                let file = configs::mdm(&self.layout, &self.cluster_file, process);
                 daemon::init_mdm(&process.to_string(), file)?;
                 self.record_created(process)?;
             }
@@ -385,7 +386,7 @@ impl Up {
     }
 
     fn waiter(&mut self, deadline: Instant) -> StartupWaiter<'_> {
-        let next_report = Instant::now() + provision_and_await_health::FIRST_REPORT_DELAY;
+        let next_report = Instant::now() + provision::FIRST_REPORT_DELAY;
         StartupWaiter {
             layout: &self.layout,
             children: &mut self.children,
@@ -430,9 +431,9 @@ impl Up {
     /// Drops the cached id and login of an earlier cluster on these ports, which this cluster would reject.
     fn forget_earlier_cluster(&self) {
         let mdm = self.layout.mdm_members(self.plan.counts.mdm);
-        mdm_address_cache::forget_others(self.cluster_file.cluster_id, &mdm);
+        address_cache::forget_others(self.cluster_file.cluster_id, &mdm);
         if !self.cluster_file.complete {
-            saved_logins::forget_stale(&mdm);
+            logins::forget_stale(&mdm);
         }
     }
 
@@ -440,7 +441,7 @@ impl Up {
     fn write_context(&self) -> Option<String> {
         let members = self.layout.mdm_members(self.plan.counts.mdm);
         let default = cluster_dir(None).ok();
-        let entered = contexts_and_cluster_selection::path().and_then(|path| {
+        let entered = contexts::path().and_then(|path| {
             ContextFile::update(&path, |file| {
                 context_names::make_current(file, default.as_deref(), self.layout.dir(), &members)
             })
@@ -479,7 +480,7 @@ impl Up {
         let members: Vec<_> =
             status.members.iter().map(|member| format!("mdm {} at {}", member.id, address(member.id))).collect();
         let counts = self.plan.counts;
-        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(provision_and_await_health::VOLUME));
+        let uri = (counts.sdc > 0).then(|| self.layout.nbd_uri(provision::VOLUME));
         let record = Record::new(self.cluster_file.cluster_id)
             .column("cluster_id", "CLUSTER", self.cluster_file.cluster_id.to_string())
             .column("dir", "DIRECTORY", self.layout.dir().display().to_string())
@@ -492,15 +493,7 @@ impl Up {
             .column("members", "MEMBERS", members)
             .column("servers", "SERVERS", self.names(Kind::Sds))
             .column("clients", "CLIENTS", self.names(Kind::Sdc))
-            .column(
-                "volume",
-                "VOLUME",
-                format!(
-                    "{} ({})",
-                    provision_and_await_health::VOLUME,
-                    format_size(provision_and_await_health::VOLUME_BYTES)
-                ),
-            )
+            .column("volume", "VOLUME", format!("{} ({})", provision::VOLUME, format_size(provision::VOLUME_BYTES)))
             .column("nbd_uri", "NBD", uri)
             .column("console", "CONSOLE", console)
             .column("context", "CONTEXT", context);
@@ -520,7 +513,7 @@ impl Up {
                 _ = period.tick() => self.children.take_exited().iter().for_each(|what| eprintln!("{what}")),
             }
         }
-        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), down::STOP_GRACE)?;
+        down::stop(&self.layout, &self.layout.with_console(self.plan.counts), STOP_GRACE)?;
         let grafana = self.cluster_file.grafana.filter(|_| self.has_grafana);
         grafana.map_or(Ok(()), |grafana| grafana.containers(&self.layout, &self.cluster_file).stop())
     }

@@ -7,13 +7,14 @@ use pflex_proto::pb::{AddNodeRequest, ClusterMember, ClusterStatus, RemoveNodeRe
 
 use super::{Up, check_ports, lost_stores};
 use crate::{
-    cli::cluster::MembershipChange,
-    error::{Exit, Failure},
+    base::error::{Exit, Failure},
+    host::process::STOP_GRACE,
     local::{
-        down, generate_configs,
+        configs, down,
+        layout::{Kind, Layout, Process},
         mdm_members::{Addition, Wanted, additions},
-        names_dirs_ports::{Kind, Layout, Process},
     },
+    steps::members::MembershipChange,
 };
 
 /// The wait for a leader if half the stores are gone. There is one only if those MDMs were spares, or were abandoned.
@@ -88,7 +89,7 @@ impl Up {
     }
 
     fn retire(&mut self, mdm: Process) -> Result<(), Failure> {
-        down::stop(&self.layout, &[mdm], down::STOP_GRACE)?;
+        down::stop(&self.layout, &[mdm], STOP_GRACE)?;
         self.children.forget(mdm);
         self.to_start.retain(|other| *other != mdm);
         self.mdms_without_store.retain(|other| *other != mdm);
@@ -118,7 +119,7 @@ impl Up {
         self.plan.counts.mdm = number;
         self.cluster_file.set_counts(self.plan.counts);
         self.cluster_file.save(self.layout.dir())?;
-        generate_configs::write(&self.layout, &self.cluster_file, mdm)?;
+        configs::write(&self.layout, &self.cluster_file, mdm)?;
         self.children.start(&self.layout, mdm, &self.cluster_file)?;
         Ok(mdm)
     }

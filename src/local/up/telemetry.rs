@@ -1,7 +1,7 @@
 //! The steps of `pflex up` for `--otlp` and `--grafana`.
 
 use super::Up;
-use crate::{error::Failure, local::grafana::Grafana};
+use crate::{base::error::Failure, local::grafana::Grafana};
 
 impl Up {
     /// Only warns, because a collector may start after the cluster.

@@ -17,14 +17,16 @@ use super::{
     survey::device_on,
 };
 use crate::{
-    daemon::{Role, device_entry, join_flags::is_disk},
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_and_context_flags::TopTarget,
-    mdm_client::{Freshness, Session},
+    args::{options::Options, target::TopTarget},
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        trace::Trace,
+        units::format_duration,
+    },
+    connection::session::{Freshness, Session},
+    daemon::{device_entry, join_flags::is_disk},
     setup::{STARTUP_TIMEOUT, block_on, preflight},
-    trace_context::Trace,
-    units::format_duration,
 };
 
 /// The checked entries of the named disks, including those that an earlier run has written.

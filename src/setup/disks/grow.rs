@@ -16,12 +16,14 @@ use super::{
     survey::device_on,
 };
 use crate::{
-    cli::transfer::cleanup_on_signal::Signals,
-    daemon::Role,
-    error::{Exit, Failure},
-    global_options::Options,
+    args::options::Options,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        signals::Signals,
+        units::{format_duration, format_size},
+    },
     setup::{STARTUP_TIMEOUT, block_on, preflight},
-    units::{format_duration, format_size},
 };
 
 const GROW_TO: &str = "grow_to";

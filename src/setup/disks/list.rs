@@ -25,16 +25,15 @@ use super::{
     survey::{self, BlockDevice},
 };
 use crate::{
-    daemon::{Role, join_flags::is_same_device},
-    error::Failure,
-    global_options::Options,
-    mdm_address_cache::Members,
-    mdm_and_context_flags::{Target, TopTarget},
-    mdm_client::Session,
+    args::{
+        options::Options,
+        target::{Target, TopTarget},
+    },
+    base::{error::Failure, role::Role, trace::Trace, units::format_size},
+    connection::{address_cache::Members, session::Session},
+    daemon::join_flags::is_same_device,
     output::{self, Document, Format, Record, Value},
     setup::{DirArg, block_on, installation::Installation},
-    trace_context::Trace,
-    units::format_size,
 };
 
 /// The cluster only adds names to the list, which must work during an outage too.

@@ -13,14 +13,19 @@ use toml::Table;
 
 use super::entries;
 use crate::{
-    daemon::{Role, Settings, join_flags::is_same_device},
-    error::{Exit, Failure},
-    mdm_address_cache::Members,
-    mdm_and_context_flags::Target,
-    mdm_client::{DEFAULT_TIMEOUT, Session},
-    read_text_file,
+    args::target::Target,
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        text_file,
+        trace::Trace,
+    },
+    connection::{
+        address_cache::Members,
+        session::{DEFAULT_TIMEOUT, Session},
+    },
+    daemon::{Settings, join_flags::is_same_device},
     setup::{DirArg, installation::Installation},
-    trace_context::Trace,
 };
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,7 +80,7 @@ impl LocalServer {
             return Ok(());
         }
         let config = self.installation.config(Role::Sds);
-        let text = entries::rename(&read_text_file::read("configuration", &config)?, &moved);
+        let text = entries::rename(&text_file::read("configuration", &config)?, &moved);
         let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", config.display())))?;
         self.installation.write_config(Role::Sds, &text)?;
         self.known_disks().rename(&moved).map_err(|error| Failure::io("rename the records of the disks", error))?;
@@ -95,7 +100,7 @@ impl LocalServer {
     /// Adds, replaces or deletes an entry. The caller holds the installation's lock.
     pub(super) fn set_entry(&self, path: &Path, entry: Option<Table>) -> Result<(), Failure> {
         let config = self.installation.config(Role::Sds);
-        let text = entries::set(&read_text_file::read("configuration", &config)?, path, entry);
+        let text = entries::set(&text_file::read("configuration", &config)?, path, entry);
         let text = text.map_err(|error| Failure::new(Exit::Usage, format!("{}: {error}", config.display())))?;
         self.installation.write_config(Role::Sds, &text)
     }

@@ -26,11 +26,10 @@ pub(super) use self::{
 };
 use super::DirArg;
 use crate::{
-    confirm::ConfirmArgs,
-    error::Failure,
-    mdm_and_context_flags::Target,
-    mdm_client::{Freshness, Session},
-    units::parse_size,
+    args::target::Target,
+    base::{error::Failure, units::parse_size},
+    connection::session::{Freshness, Session},
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(clap::Args, Debug)]

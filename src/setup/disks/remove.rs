@@ -17,15 +17,23 @@ use super::{
     survey::device_on,
 };
 use crate::{
-    cli::drain::{self, DrainTarget},
-    confirm::{confirm_local, dry_run},
-    daemon::{Role, join_flags::is_same_device},
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_and_context_flags::{Target, TopTarget},
-    mdm_client::{Freshness, Session},
+    args::{
+        options::Options,
+        target::{Target, TopTarget},
+    },
+    base::{
+        error::{Exit, Failure},
+        role::Role,
+        trace::Trace,
+    },
+    connection::session::{Freshness, Session},
+    daemon::join_flags::is_same_device,
     setup::{DirArg, STARTUP_TIMEOUT, block_on},
-    trace_context::Trace,
+    steps::{
+        change::dry_run,
+        drain::{self, DrainTarget},
+    },
+    terminal::confirm::confirm_local,
 };
 
 /// Interval between reloads: the server closes a device only once its cluster map shows the removal.

@@ -20,8 +20,8 @@ use rustix::{
 };
 
 use crate::{
+    base::units::format_size,
     daemon::join_flags::{is_disk, is_same_device},
-    units::format_size,
 };
 
 const BY_ID: &str = "/dev/disk/by-id";

@@ -13,16 +13,22 @@ use rustix::fs::OFlags;
 
 use super::{WipeArgs, all_servers};
 use crate::{
-    cli::cluster::fetch_status,
-    confirm::confirm_local,
+    args::{
+        options::Options,
+        target::{Target, TopTarget},
+    },
+    base::{
+        error::{Exit, Failure},
+        trace::Trace,
+    },
+    connection::{
+        address_cache::Members,
+        session::{DEFAULT_TIMEOUT, Freshness, Session},
+        status::fetch_status,
+    },
     daemon::join_flags::is_disk,
-    error::{Exit, Failure},
-    global_options::Options,
-    mdm_address_cache::Members,
-    mdm_and_context_flags::{Target, TopTarget},
-    mdm_client::{DEFAULT_TIMEOUT, Freshness, Session},
     setup::block_on,
-    trace_context::Trace,
+    terminal::confirm::confirm_local,
 };
 
 /// A server formats a disk only if this much of its start and of its end are zeros.

@@ -15,9 +15,9 @@ use pflex_proto::{ids::ClusterId, pb::BackupRequest, rpc};
 use tokio::time::Instant;
 
 use crate::{
+    base::error::{Exit, Failure},
     cli::cluster::CommandEnv,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    connection::session::{Freshness, Session},
     output::{Document, Record},
 };
 

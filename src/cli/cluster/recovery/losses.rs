@@ -4,10 +4,13 @@ use pflex_admin::mdm_write;
 use pflex_proto::{health::Code, pb::AcknowledgeLossRequest};
 
 use crate::{
-    cli::cluster::fetch_status,
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::{Freshness, Session},
+    base::error::Failure,
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 pub(crate) async fn acknowledge(session: &Session, confirm: ConfirmArgs) -> Result<(), Failure> {

@@ -3,5 +3,5 @@
 pub(super) mod backup;
 pub(super) mod losses;
 pub(super) mod restore;
-pub(super) mod restore_from_servers;
+pub(super) mod servers;
 pub(super) mod survivor;

@@ -16,17 +16,18 @@ use pflex_mdm::{
 use pflex_proto::pb::EndRecoveryRequest;
 
 use super::backup::{record, verify};
-use super::restore_from_servers::{FromServers, save_config};
+use super::servers::{FromServers, save_config};
 use crate::{
+    base::error::{Exit, Failure},
     cli::{
-        cluster::{CommandEnv, load_mdm_config::MdmFile},
+        cluster::{CommandEnv, mdm_config::MdmFile},
         volume::warn_without_data,
     },
-    confirm::{ConfirmArgs, confirm_local, run_confirmed},
+    connection::session::{Freshness, Session},
     daemon::Certificates,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
     output::{Document, Record},
+    steps::change::run_confirmed,
+    terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
 /// Creates the Raft store of the MDM configured in `config` from the metadata backup file `backup`.
@@ -148,7 +149,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
     let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery after an MDM restore has ended by now, even if the cluster status cannot be read.
-    let reasons = crate::cli::cluster::fetch_status(&session, Freshness::Linearizable)
+    let reasons = crate::connection::status::fetch_status(&session, Freshness::Linearizable)
         .await
         .map(|status| status.reasons)
         .unwrap_or_default();

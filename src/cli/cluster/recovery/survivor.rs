@@ -6,10 +6,13 @@ use pflex_proto::pb::{RecoverRequest, cluster_client::ClusterClient};
 
 use super::restore::end_recovery;
 use crate::{
-    cli::cluster::{CommandEnv, fetch_status},
-    confirm::{ConfirmArgs, confirm_local},
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
+    base::error::{Exit, Failure},
+    cli::cluster::CommandEnv,
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
+    terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
 /// The default wait for the storage servers, which reopen their devices.

@@ -7,11 +7,12 @@ use pflex_common::certificate::fingerprint;
 use pflex_proto::pb::{AuthoritiesRequest, AuthorityRow, DropAuthorityRequest, RotateAuthorityRequest};
 
 use crate::{
-    cli::{cluster::CommandEnv, shared::watch_and_stale_flags::ViewArgs},
-    confirm::{ConfirmArgs, run_confirmed},
-    error::Failure,
-    mdm_client::Session,
+    base::error::Failure,
+    cli::{cluster::CommandEnv, shared::view::ViewArgs},
+    connection::session::Session,
     output::{Document, Record, Value},
+    steps::change::run_confirmed,
+    terminal::confirm::ConfirmArgs,
 };
 
 #[derive(Subcommand, Debug)]

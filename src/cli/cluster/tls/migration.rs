@@ -16,12 +16,17 @@ use pflex_proto::pb::{
 };
 
 use crate::{
-    cli::cluster::{CommandEnv, LONG_TIMEOUT, cluster_id, fetch_status},
-    contexts_and_cluster_selection::{self, ContextFile},
+    base::{
+        error::{Exit, Failure},
+        units::format_duration,
+    },
+    cli::cluster::{CommandEnv, LONG_TIMEOUT, cluster_id},
+    connection::{
+        contexts::{self, ContextFile},
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     daemon::make_private,
-    error::{Exit, Failure},
-    mdm_client::{Freshness, Session},
-    units::format_duration,
 };
 
 /// How often the TLS migration request is repeated; the MDM leader drops one that is not.
@@ -193,7 +198,7 @@ impl TlsMigration {
             cas = list_cas().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
-        let dir = contexts_and_cluster_selection::path()?.with_file_name("authorities").join(cluster);
+        let dir = contexts::path()?.with_file_name("authorities").join(cluster);
         Ok(CaBundle { dir, pem: cas.into_iter().map(|ca| ca.certificate).collect() })
     }
 }
@@ -215,7 +220,7 @@ impl CaBundle {
             .trust_ca(&self.dir)
             .map_err(|error| Failure::new(Exit::Failed, error.to_string()).cause(error))?;
         let mdm = session.mdm().members();
-        ContextFile::update(&contexts_and_cluster_selection::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
+        ContextFile::update(&contexts::path()?, |file| file.set_ca_dir(&mdm, Some(&self.dir)))
     }
 }
 
@@ -225,7 +230,7 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
     }
     session.tls().clear();
     let mdm = session.mdm().members();
-    ContextFile::update(&contexts_and_cluster_selection::path()?, |file| file.set_ca_dir(&mdm, None))
+    ContextFile::update(&contexts::path()?, |file| file.set_ca_dir(&mdm, None))
 }
 
 async fn request_migration(session: &Session, goal: EncryptionWish) -> Result<EncryptReply, Failure> {

@@ -1,0 +1,4 @@
+//! The flags that all commands share.
+
+pub(crate) mod options;
+pub(crate) mod target;
