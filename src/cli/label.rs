@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{EntityKind, PropertiesRow, SetLabelsRequest};
 
 use super::{CommandEnv, shared::view::ViewArgs};
@@ -86,7 +86,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     };
     let what = format!("label {} {name}", kind.label());
     let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.clone(), labels };
-    mdm_write!(session, &what, Properties.set_labels(request))?;
+    session.change(&what, Admin::set_labels, request).await?;
     env.print(&list(&session, Freshness::Linearizable, kind, &name).await?)
 }
 

@@ -122,7 +122,7 @@ async fn request_filter(process: &Process, session: &Session, filter: Option<&st
     // Any MDM forwards log filter requests, not only the leader. `Linearizable` is used only for its retries, which
     // give a slow process more time.
     let forwarded = match filter {
-        Some(_) => mdm_read!(session, &what, Freshness::Linearizable, LogFilters.set(request)),
+        Some(_) => session.run(&what, async |admin| admin.set_log_filter(request).await).await,
         None => mdm_read!(session, &what, Freshness::Linearizable, LogFilters.show(request)),
     };
     let not_forwarded = match forwarded {

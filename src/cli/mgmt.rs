@@ -1,6 +1,6 @@
 //! `pflex mgmt`: runs a console, or removes one from the cluster's list.
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::RemoveConsoleRequest;
 
 use super::{CommandEnv, Target};
@@ -35,7 +35,7 @@ pub(super) enum Verb {
 pub(super) async fn run(Verb::Remove { name, confirm }: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let what = format!("remove console {name}");
     let request = RemoveConsoleRequest { request: None, name: name.clone() };
-    let remove = async |session: &Session| mdm_write!(session, &what, Cluster.remove_console(request));
+    let remove = async |session: &Session| session.change(&what, Admin::remove_console, request).await;
     if run_confirmed(&env.session()?, confirm, &what, &name, remove).await?.is_some() {
         eprintln!("console {name} is removed");
     }

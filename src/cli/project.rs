@@ -1,7 +1,7 @@
 //! `pflex project`: teams that share the cluster, each with its own volumes and a quota.
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{
     AssignProjectRequest, DeleteRequest, EntityKind, ListRequest, PoolNames, ProjectChange, ProjectRow,
     SetProjectRequest, WhoAmIRequest,
@@ -147,7 +147,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Delete { name, confirm } => {
             let what = format!("delete project {name}");
             let request = DeleteRequest { request: None, name: name.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, Projects.delete(request));
+            let delete = async |session: &Session| session.change(&what, Admin::delete_project, request).await;
             if run_confirmed(&session, confirm, &format!("remove project {name}"), &name, delete).await?.is_some() {
                 eprintln!("project {name} is deleted");
             }
@@ -165,7 +165,9 @@ impl From<Limits> for ProjectChange {
 
 async fn set(session: &Session, name: String, is_new: bool, change: ProjectChange) -> Result<ProjectRow, Failure> {
     let what = format!("{} project {name}", if is_new { "create" } else { "change" });
-    mdm_write!(session, &what, Projects.set(SetProjectRequest { request: None, name, is_new, change: Some(change) }))
+    session
+        .change(&what, Admin::set_project, SetProjectRequest { request: None, name, is_new, change: Some(change) })
+        .await
 }
 
 async fn assign(session: &Session, project: &str, Objects { kind, names }: Objects) -> Result<(), Failure> {
@@ -178,7 +180,7 @@ async fn assign(session: &Session, project: &str, Objects { kind, names }: Objec
     for name in names {
         let object = format!("{} {name}", kind.label());
         let request = AssignProjectRequest { request: None, project: project.to_owned(), kind: kind.into(), name };
-        mdm_write!(session, &format!("assign {object} to {owner}"), Projects.assign(request))?;
+        session.change(&format!("assign {object} to {owner}"), Admin::assign_to_project, request).await?;
         eprintln!("{object} belongs to {owner}");
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! `pflex settings`: numeric settings that can be changed while the cluster runs.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::input::{SettingValue, parse_setting};
 use pflex_proto::pb::{ChangeSettingsRequest, SettingChange, SettingRow, SettingsReply, SettingsRequest};
 
@@ -56,7 +56,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Reset { keys } => keys.into_iter().map(|key| SettingChange { key, value: 0, to_default: true }).collect(),
     };
     let request = ChangeSettingsRequest { request: None, changes };
-    env.print(&document(&mdm_write!(session, "change settings", Insight.change_settings(request))?))
+    env.print(&document(&session.change("change settings", Admin::change_settings, request).await?))
 }
 
 fn document(reply: &SettingsReply) -> Document {

@@ -6,9 +6,9 @@ use std::{
 };
 
 use futures::future::BoxFuture;
-use pflex_admin::{Admin, mdm_read};
+use pflex_admin::{Admin, DRY_RUN_ATTEMPT_TIMEOUT, mdm_read};
 use pflex_common::{
-    mdm::{CallTimeouts, MdmClient, MdmError, RequestId},
+    mdm::{CallTimeouts, MdmClient, MdmError},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -35,9 +35,6 @@ use crate::{
 
 /// Default command timeout: longer than a Raft election plus one lost attempt, yet tolerable interactively.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
-const DRY_RUN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum characters in a caller's `user@host` name.
 const MAX_CALLER_CHARS: usize = 128;
@@ -212,15 +209,24 @@ impl Session {
         self.admin(freshness).await?.read(method, request).await.map_err(self.failed(what))
     }
 
-    /// Serves `mdm_write!`.
-    pub(crate) async fn write<In: Message + Clone, Out: Message + Default>(
+    /// Runs an operation that makes one change: `session.change(what, Admin::create_volume, request)`. If it finds no
+    /// leader, the error says that nothing was changed.
+    pub(crate) async fn change<In, Out>(
         &self,
-        method: Method<In, Out>,
-        request: In,
-        id_field: fn(&mut In) -> &mut Option<RequestId>,
         what: &str,
+        operation: impl AsyncFnOnce(&Admin, In) -> Result<Out, MdmError>,
+        request: In,
     ) -> Result<Out, Failure> {
-        self.leader().await?.write(method, request, id_field).await.map_err(self.unchanged(what))
+        operation(&self.leader().await?, request).await.map_err(self.unchanged(what))
+    }
+
+    /// Runs a check, or an idempotent operation, which may have taken effect even if it finds no leader in the end.
+    pub(crate) async fn run<Out>(
+        &self,
+        what: &str,
+        operation: impl AsyncFnOnce(&Admin) -> Result<Out, MdmError>,
+    ) -> Result<Out, Failure> {
+        operation(&self.leader().await?).await.map_err(self.failed(what))
     }
 
     pub(crate) const fn call_timeouts(&self) -> CallTimeouts {

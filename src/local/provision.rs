@@ -8,7 +8,7 @@ use std::{
 };
 
 use pflex_admin::{
-    mdm_read, mdm_write,
+    Admin, mdm_read,
     pool::{scheme_message, width},
     probe::{self, ProbeResult},
 };
@@ -55,7 +55,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(20);
 /// Creates the protection domain of a new local cluster.
 pub(super) async fn create_domain(session: &Session) -> Result<(), Failure> {
     let request = CreateDomainRequest { request: None, name: DOMAIN.to_owned(), if_not_exists: true };
-    mdm_write!(session, "create domain default", Admin.create_domain(request)).map(drop)
+    session.change("create domain default", Admin::create_domain, request).await.map(drop)
 }
 
 /// Adds a storage server to the local cluster's protection domain.
@@ -68,20 +68,20 @@ pub(super) async fn create_sds(session: &Session, name: String) -> Result<(), Fa
         fault_set: String::new(),
         if_not_exists: true,
     };
-    mdm_write!(session, &what, Admin.create_sds(request)).map(drop)
+    session.change(&what, Admin::create_server, request).await.map(drop)
 }
 
 pub(super) async fn set_grace(session: &Session) -> Result<(), Failure> {
     let change =
         SettingChange { key: Setting::GraceLength.key().into(), value: NEW_CLUSTER_SECONDS, to_default: false };
     let request = ChangeSettingsRequest { request: None, changes: vec![change] };
-    mdm_write!(session, "set the grace", Insight.change_settings(request)).map(drop)
+    session.change("set the grace", Admin::change_settings, request).await.map(drop)
 }
 
 pub(super) async fn create_sdc(session: &Session, name: String) -> Result<(), Failure> {
     let what = format!("add client {name}");
     let request = CreateSdcRequest { request: None, name, if_not_exists: true };
-    mdm_write!(session, &what, Admin.create_sdc(request)).map(drop)
+    session.change(&what, Admin::create_client, request).await.map(drop)
 }
 
 /// Creates the pool. Its servers already exist, so its placement groups are assigned at once. Automatic splits
@@ -116,7 +116,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         if_not_exists: true,
         wrapped_key: Vec::new(),
     };
-    mdm_write!(session, "create volume demo", Admin.create_volume(request))?;
+    session.change("create volume demo", Admin::create_volume, request).await?;
     let Some(sdc) = client else { return Ok(()) };
     let what = format!("map volume demo to {sdc}");
     let request = MapVolumeRequest {
@@ -127,7 +127,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
         iops_limit: 0,
         bandwidth_limit: 0,
     };
-    match mdm_write!(session, &what, Admin.map_volume(request)) {
+    match session.change(&what, Admin::map_volume, request).await {
         // The volume is already mapped, because an earlier, interrupted `pflex up` got this far.
         Err(failure) if failure.exit() == Exit::Conflict => Ok(()),
         other => other.map(drop),
@@ -137,7 +137,7 @@ pub(super) async fn create_volume(session: &Session, client: Option<String>) -> 
 /// Requires authentication from everyone but the OS user who runs the cluster: the host may have other users.
 pub(super) async fn require_authentication(session: &Session) -> Result<(), Failure> {
     let request = SetAccessRequest { request: None, open: false, dry_run: false };
-    mdm_write!(session, "secure the cluster", Users.set_access(request)).map(drop)
+    session.change("secure the cluster", Admin::set_access, request).await.map(drop)
 }
 
 /// A device's id and incarnation (which grows each time the device is opened), as its server reports them.

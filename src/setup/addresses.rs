@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::members::MembershipChange;
 use pflex_common::{
     host_addresses::{HostAddress, HostAddresses, NETWORKS},
     net::Endpoint,
@@ -24,7 +25,7 @@ use crate::{
     },
     connection::session::Session,
     daemon::{config_check, join_flags::check_address},
-    steps::members::MembershipChange,
+    steps::members::advance,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -189,7 +190,7 @@ async fn move_mdm(
     let change = MembershipChange::Add(request);
     let started = Instant::now();
     loop {
-        match change.step(session).await {
+        match advance(session, &change).await {
             Ok(_) => return Ok(()),
             // The certificate of an external CA gives no rights.
             Err(failure) if failure.exit() == Exit::NotAllowed => {

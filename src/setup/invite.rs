@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_common::net::TlsContext;
 use pflex_proto::pb::InviteRequest;
 
@@ -52,7 +52,7 @@ pub(super) fn run(args: InviteArgs, options: &Options, top: TopTarget, trace: Tr
     };
     let reply = block_on(async {
         let session = Session::for_members(members, options.timeout.unwrap_or(DEFAULT_TIMEOUT), trace, &tls);
-        mdm_write!(session, "create an invitation", Joining.invite(request))
+        session.change("create an invitation", Admin::invite_hosts, request).await
     })?;
     let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
     let row = Record::new(&invitation).column("id", "ID", reply.id).column("invitation", "INVITATION", &invitation);

@@ -1,6 +1,6 @@
 //! A host's place in its cluster. The MDMs keep it, so no configuration has it.
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_mdm_core::state::remote_host;
 use pflex_proto::pb::{SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
@@ -21,14 +21,14 @@ impl Place {
         let node = || remote_host(&format!("{address}:0")).unwrap_or("mdm1").to_owned();
         if let Some(fault_set) = self.fault_set.clone() {
             let request = SetNodeFaultSetRequest { request: None, node: node(), fault_set };
-            match mdm_write!(session, "set this host's fault set", Nodes.set_fault_set(request)) {
+            match session.change("set this host's fault set", Admin::set_node_fault_set, request).await {
                 Err(failure) if self.is_invited => eprintln!("warning: {failure}; set it later with `pflex node set`"),
                 set => _ = set?,
             }
         }
         if self.is_witness {
             let request = SetNodeWitnessRequest { request: None, node: node(), witness: true };
-            mdm_write!(session, "make this host a witness", Nodes.set_witness(request))?;
+            session.change("make this host a witness", Admin::set_witness, request).await?;
         }
         Ok(())
     }

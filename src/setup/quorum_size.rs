@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::members::MembershipChange;
 use pflex_mdm_core::planner::voters::{wanted_voters, wanted_voters_after_join};
 use pflex_proto::{
     health::Code,
@@ -20,7 +21,7 @@ use crate::{
         session::{Freshness, Session},
         status::fetch_status,
     },
-    steps::members::MembershipChange,
+    steps::members::advance,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -66,7 +67,7 @@ async fn step(session: &Session, host: &str, is_new: bool) -> Result<Result<Clus
     let may_grow = is_new || status.members.iter().filter(is_own).any(|own| own.spare);
     let Some(spare) = next_voter(&status.members, status.next_voter, may_grow) else { return Ok(Ok(status)) };
     let request = AddNodeRequest { id: spare.id, api_address: api(spare), ..AddNodeRequest::default() };
-    Ok(Err(MembershipChange::Add(request).step(session).await?.step))
+    Ok(Err(advance(session, &MembershipChange::Add(request)).await?.step))
 }
 
 /// Returns the spare that gets a vote next: the one that the leader has `chosen`, or else the same for all hosts.

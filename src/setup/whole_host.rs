@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{
     certificate::{cluster_cas, fingerprint},
     host_addresses::{HostAddress, HostAddresses},
@@ -425,7 +425,7 @@ impl Host {
             let valid_ms = OWN_TOKEN_MS;
             let request =
                 CreateJoinTokenRequest { kind, name, valid_ms, replace: true, ..CreateJoinTokenRequest::default() };
-            mdm_write!(session, "create a join token", Joining.create_token(request))
+            session.change("create a join token", Admin::create_join_token, request).await
         })?;
         self.installation.enrol(role, words, Some(&format!("{}@{}", token.token, token.mdm.join(","))))
     }
@@ -560,7 +560,7 @@ async fn create_pool(session: &Session) -> Result<(), Failure> {
         if_not_exists: true,
         ..CreatePoolRequest::default()
     };
-    mdm_write!(session, "create pool default", Admin.create_pool(request))?;
+    session.change("create pool default", Admin::create_pool, request).await?;
     eprintln!("created the pool {DEFAULT}, which keeps two copies and so needs a second host");
     eprintln!(
         "for erasure coding, replace it once the hosts have joined: `pflex pool delete {DEFAULT}`, then `pflex pool \

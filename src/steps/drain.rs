@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{DrainReply, DrainRequest, ShowDrainRequest};
 
 use super::rebuild_progress;
@@ -59,7 +59,7 @@ pub(crate) async fn request(session: &Session, object: &DrainTarget, cancel: boo
     let what = format!("drain {}", object.label());
     let (sds, device_id) = object.request_fields();
     let request = DrainRequest { request: None, sds, device_id, cancel };
-    mdm_write!(session, &what, Topology.drain(request))
+    session.change(&what, Admin::drain, request).await
 }
 
 /// Shows the progress until no replica is left.

@@ -3,6 +3,7 @@
 mod crate_graph;
 mod documents;
 mod fallbacks;
+mod front_ends;
 mod layers;
 mod reference;
 mod releases;

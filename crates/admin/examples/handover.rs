@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use pflex_admin::{Admin, mdm_read, mdm_write, pb};
+use pflex_admin::{Admin, mdm_read, pb};
 use pflex_common::{mdm::MdmClient, net::TlsContext};
 
 #[tokio::main]
@@ -30,6 +30,6 @@ pub(crate) async fn hand_over(mdm: &str, name: &str, client: &str) -> Result<(),
         exclusive: true,
         ..Default::default()
     };
-    mdm_write!(admin, Properties.map_volume_if(request))?;
+    admin.map_volume_if(request).await?;
     Ok(())
 }

@@ -11,6 +11,7 @@ use pflex_common::{
 };
 use pflex_proto::{
     dry_run_path_prefix, grpc_error_status,
+    pb::{ClusterStatus, ClusterStatusRequest},
     rpc::{self, Method, Raw},
 };
 use prost::Message;
@@ -23,6 +24,8 @@ use tonic_prost::ProstCodec;
 
 /// Long enough for an election, and short enough that Kubernetes or a browser shows the cause before its own timeout.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout of one attempt of a dry run, in which the leader copies its state and may wait for storage servers.
+pub const DRY_RUN_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first timeout for each MDM in a stale read, so that a dead one does not delay trying the next.
 const MEMBER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The limit of gRPC's length field. The cluster's limits bound a list; the default of 4 MiB holds only 55,000 volumes.
@@ -61,6 +64,20 @@ impl Admin {
         Self { is_stale: true, ..self.clone() }
     }
 
+    /// Returns a copy whose requests the leader only checks.
+    pub(crate) fn dry_run(&self) -> Self {
+        Self {
+            is_dry_run: true,
+            ..self.with_timeouts(CallTimeouts { attempt: DRY_RUN_ATTEMPT_TIMEOUT, ..self.timeouts })
+        }
+    }
+
+    /// Returns the cluster's status. Guards need it in a dry run too, where only changing methods are served.
+    pub(crate) async fn status(&self) -> Result<ClusterStatus, MdmError> {
+        let reader = Self { is_dry_run: false, ..self.clone() };
+        reader.read(rpc::Cluster::status, ClusterStatusRequest { stale: self.is_stale }).await
+    }
+
     /// Returns the TLS context of the connections.
     pub fn tls(&self) -> &TlsContext {
         self.mdm.tls()
@@ -76,7 +93,18 @@ impl Admin {
     }
 
     /// See [`mdm_write!`](crate::mdm_write).
-    pub async fn write<In: Message + Clone, Out: Message + Default>(
+    #[cfg(feature = "testing")]
+    pub async fn write_unguarded<In: Message + Clone, Out: Message + Default>(
+        &self,
+        method: Method<In, Out>,
+        request: In,
+        id_field: fn(&mut In) -> &mut Option<RequestId>,
+    ) -> Result<Out, MdmError> {
+        self.write(method, request, id_field).await
+    }
+
+    /// Serves `write_once!`. Private to the crate, so that no front end can bypass an operation.
+    pub(crate) async fn write<In: Message + Clone, Out: Message + Default>(
         &self,
         method: Method<In, Out>,
         request: In,

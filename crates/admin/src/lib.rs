@@ -1,25 +1,49 @@
-//! Administers a cluster. The command line, the console, the PowerFlex API, the CSI driver and the workers use it.
+//! Administers a cluster. The command line, the console, both HTTP APIs, the CSI driver and the workers use it.
 //!
-//! [`mdm_read!`] and [`mdm_write!`] call any method of the gRPC API through an [`Admin`]. Operations of several steps
-//! are its methods. `examples/handover.rs` shows both.
+//! Every operation that changes the cluster is a method of [`Admin`], in the module of its noun, with its guards, steps
+//! and warnings. Front ends only parse and render. [`mdm_read!`] and [`mdm_list!`] call the methods that change
+//! nothing. `examples/handover.rs` shows both.
+//!
+//! An operation that can take hours is offered as one step, which the front end repeats: only the front end can renew
+//! its login meanwhile, and only it knows how long its user will wait.
 
+// Declared first, because its macros are visible only to the modules below.
+#[macro_use]
+mod operation;
+
+pub mod backup;
 mod call;
+mod client;
 pub mod client_io;
+mod cluster;
+mod device;
+mod domain;
 mod events;
 pub mod grace;
-pub mod keys;
+mod joining;
 pub mod mapping;
+pub mod members;
+pub mod node;
+mod nvme;
 pub mod pg;
 pub mod pool;
 pub mod probe;
+mod project;
 mod properties;
+pub mod recovery;
+mod replication;
+pub mod schedule;
+mod server;
+pub mod snapshot;
 pub mod usage;
+pub mod user;
+mod volume;
 
-pub use call::Admin;
+pub use call::{Admin, DRY_RUN_ATTEMPT_TIMEOUT};
 pub use pflex_common::mdm::MdmError;
 pub use pflex_proto::{pb, rpc};
 
-/// Calls a method that changes nothing, or is idempotent: `mdm_read!(admin, Admin.list_volumes(request))`. Further
+/// Calls a method that changes nothing: `mdm_read!(admin, Admin.list_volumes(request))`. Further
 /// arguments go to the `read` of a wrapper around [`Admin`].
 #[macro_export]
 macro_rules! mdm_read {
@@ -31,15 +55,13 @@ macro_rules! mdm_read {
     };
 }
 
-/// Calls a method exactly once despite retries: `mdm_write!(admin, Admin.create_volume(request))`. A further argument
-/// goes to the `write` of a wrapper around [`Admin`].
+/// For tests: calls a changing method without its operation's guards, as in
+/// `mdm_write!(admin, Admin.create_volume(request))`.
+#[cfg(feature = "testing")]
 #[macro_export]
 macro_rules! mdm_write {
     ($admin:expr, $service:ident . $method:ident ($request:expr)) => {
-        $admin.write($crate::rpc::$service::$method, $request, |it| &mut it.request).await
-    };
-    ($wrapper:expr, $what:expr, $service:ident . $method:ident ($request:expr)) => {
-        $wrapper.write($crate::rpc::$service::$method, $request, |it| &mut it.request, $what).await
+        $admin.write_unguarded($crate::rpc::$service::$method, $request, |it| &mut it.request).await
     };
 }
 

@@ -5,6 +5,12 @@
 
 use pflex_proto::pb::Pg;
 
+operations! {
+    freeze_pg = Recovery.freeze_pg(FreezePgRequest) -> FrozenPg;
+    promote_pg = Recovery.promote_pg(PromotePgRequest) -> PromotePgReply;
+    unfreeze_pg = Recovery.unfreeze_pg(UnfreezePgRequest) -> Pg;
+}
+
 /// The state of a PG, by the same rules as the MDM's counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum PgState {

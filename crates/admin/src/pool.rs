@@ -1,27 +1,84 @@
-//! Creating a pool, and describing what an erasure-coded one protects against.
+//! Pools, and what an erasure-coded one protects against.
 
+use pflex_common::display::safety_warnings;
 pub use pflex_erasure::Scheme;
 use pflex_proto::{
-    grpc_error_status::{self, Reason},
-    pb::{ClusterStatusRequest, Compression, CreatePoolRequest, ErasureScheme, Pool, PoolRow},
+    grpc_error_status::Reason,
+    pb::{Compression, CreatePoolRequest, ErasureScheme, ListRequest, Pool, PoolRow, SetPgCountRequest, Volume},
 };
 
-use crate::{Admin, MdmError, mdm_read, mdm_write};
+use crate::{Admin, MdmError, mdm_read, operation::refusal};
+
+operations! {
+    delete_pool = Admin.delete_pool(DeleteRequest) -> DeleteReply;
+    set_copies = Admin.set_copies(SetCopiesRequest) -> Pool;
+    set_min_in_sync = Admin.set_min_in_sync(SetMinInSyncRequest) -> Pool;
+    set_compression = Admin.set_compression(SetCompressionRequest) -> Pool;
+    set_pool_thresholds = Admin.set_pool_thresholds(SetPoolThresholdsRequest) -> Pool;
+    set_rebuild_policy = Work.set_rebuild_policy(SetRebuildPolicyRequest) -> SetRebuildPolicyReply;
+    rebalance = Topology.rebalance(RebalanceRequest) -> RebalanceReply;
+    start_scrub = Topology.start_scrub(StartScrubRequest) -> StartScrubReply;
+}
+
+/// How far the split of a pool's placement groups (PGs) has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Split {
+    /// The pool has the requested number.
+    Done,
+    /// The pool now has this number.
+    Doubled(u32),
+    /// Nothing was changed, because this many devices have not applied the last split.
+    Waiting(u32),
+}
 
 impl Admin {
-    /// Creates a pool, and fails unless the result has the requested scheme.
+    /// Creates a pool, and fails unless the result has the requested scheme and minimum of in-sync replicas.
     pub async fn create_pool(&self, request: CreatePoolRequest) -> Result<Pool, MdmError> {
         let object = format!("pool {}", request.name);
         let wanted = request.erasure;
-        let refusal =
-            |why| MdmError::Refused(grpc_error_status::status(Reason::Precondition, format!("{object}: {why}")).into());
+        let min_in_sync = request.min_in_sync;
+        let refuse = |why| refusal(Reason::Precondition, format!("{object}: {why}"));
         // A leader older than 0.5.0 would ignore the scheme, and create a replicated pool.
-        if wanted.is_some() && !mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?.has_codes {
-            return Err(refusal("the MDM's release has no erasure coding; upgrade the MDMs".to_owned()));
+        if wanted.is_some() && !self.status().await?.has_codes {
+            return Err(refuse("the MDM's release has no erasure coding; upgrade the MDMs".to_owned()));
         }
-        let pool = mdm_write!(self, Admin.create_pool(request))?;
-        check_scheme(&pool, wanted).map_err(refusal)?;
-        Ok(pool)
+        let pool = write_once!(self, Admin.create_pool(request))?;
+        check_scheme(&pool, wanted).map_err(refuse)?;
+        match safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
+            Some(why) => Err(refusal(Reason::Precondition, why)),
+            None => Ok(pool),
+        }
+    }
+
+    /// Takes one step towards `target` PGs, given the pool's present row. No PG loses its primary in it.
+    ///
+    /// A doubling waits until every device in service has applied the last one, so that no server is more than one
+    /// split behind. It does not wait for the split on disk, during which servers keep serving and can absorb further
+    /// steps.
+    pub async fn split_pool(&self, row: &PoolRow, target: u32) -> Result<Split, MdmError> {
+        let pool = row.pool.clone().unwrap_or_default();
+        if pool.pg_count < target && row.devices_to_follow > 0 {
+            return Ok(Split::Waiting(row.devices_to_follow));
+        }
+        let pg_count = next_pg_count(pool.pg_count, target);
+        let request = SetPgCountRequest { request: None, pool: pool.name, pg_count, automatic: false };
+        let count = write_once!(self, Admin.set_pg_count(request))?.pg_count;
+        Ok(if count >= target { Split::Done } else { Split::Doubled(count) })
+    }
+
+    /// Leaves the number of the pool's PGs to the MDM.
+    pub async fn split_pool_automatically(&self, pool: String) -> Result<Pool, MdmError> {
+        let request = SetPgCountRequest { request: None, pool, pg_count: 0, automatic: true };
+        write_once!(self, Admin.set_pg_count(request))
+    }
+
+    /// Warns if the volume's pool is over-committed. The volume exists already, so a failed lookup only omits the
+    /// warning.
+    pub async fn overcommit_warning(&self, volume: &Volume) -> Option<String> {
+        let request = ListRequest { brief: true, ..ListRequest::default() };
+        let pools = mdm_read!(self, Admin.list_pools(request)).ok()?.pools;
+        let row = pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id))?;
+        safety_warnings::overcommitted(row)
     }
 }
 
@@ -98,6 +155,12 @@ pub fn redundancy(pool: &Pool) -> String {
     pool.erasure.map_or_else(|| format!("{} copies", pool.copies), |scheme| format!("erasure coding {scheme}"))
 }
 
+/// The PG count to request next. A target that doubling cannot reach is sent unchanged, so that the MDM's error names
+/// the valid counts.
+fn next_pg_count(current: u32, target: u32) -> u32 {
+    if target > current { current.saturating_mul(2) } else { target }
+}
+
 fn fault_domains(count: u32) -> String {
     if count == 1 { "1 server or fault set".to_owned() } else { format!("{count} servers or fault sets") }
 }
@@ -160,5 +223,16 @@ mod tests {
     #[test]
     fn raw_space_follows_the_scheme_and_not_the_copies_of_unsealed_data() {
         assert_eq!([None, Some("4+2"), Some("8+2")].map(|scheme| raw_bytes(&pool(scheme), 800)), [1_600, 1_200, 1_000]);
+    }
+
+    #[test]
+    fn pg_count_doubles_until_it_reaches_the_target() {
+        let mut steps = vec![64];
+        while steps[steps.len() - 1] < 512 {
+            steps.push(next_pg_count(steps[steps.len() - 1], 512));
+        }
+        assert_eq!(steps, [64, 128, 256, 512]);
+        assert_eq!(next_pg_count(64, 64), 64, "a repeated request still goes to the MDM");
+        assert_eq!(next_pg_count(64, 32), 32, "the MDM rejects it and names the valid counts");
     }
 }

@@ -1,4 +1,4 @@
-//! Labels and attributes.
+//! Names, labels and attributes.
 
 use pflex_common::compat::labels;
 use pflex_proto::{
@@ -6,10 +6,16 @@ use pflex_proto::{
     pb::{self, Attributes, EntityKind},
 };
 
-use crate::{Admin, MdmError, mdm_read, mdm_write};
+use crate::{Admin, MdmError, mdm_read};
+
+operations! {
+    set_labels = Properties.set_labels(SetLabelsRequest) -> SetLabelsReply;
+    rename = Topology.rename(RenameObjectRequest) -> RenameObjectReply;
+}
 
 impl Admin {
-    /// Lists the properties of the object `name`, or of all of the kind if that is empty. The labels are only the users'.
+    /// Lists the properties of the object `name`, or of all of the kind if that is empty. The labels are only the
+    /// users'.
     pub async fn properties(&self, kind: EntityKind, name: &str) -> Result<pb::ListPropertiesReply, MdmError> {
         let request = pb::ListPropertiesRequest { stale: self.is_stale, kind: kind.into(), name: name.to_owned() };
         let mut reply = mdm_read!(self, Properties.list(request))?;
@@ -43,7 +49,7 @@ impl Admin {
         }
         let kind = kind.into();
         let request = pb::SetAttributesRequest { request: None, kind, name: by_id(id), attributes: Some(change) };
-        mdm_write!(self, Properties.set_attributes(request)).map(drop)
+        write_once!(self, Properties.set_attributes(request)).map(drop)
     }
 }
 

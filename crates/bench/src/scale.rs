@@ -7,7 +7,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Context as _;
 use futures::future::try_join_all;
-use pflex_admin::{Admin, mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{
     mdm::{CallTimeouts, MdmClient},
     net::{Endpoint, TlsContext},
@@ -139,7 +139,7 @@ async fn fill(args: &ScaleArgs, admin: &Admin, fillers: Vec<Admin>) -> anyhow::R
             if n <= args.schedules * args.scheduled {
                 let schedule = format!("team-{}", n % args.schedules);
                 let request = pb::AssignScheduleRequest { request: None, volume, schedule };
-                mdm_write!(admin, Snapshots.assign_schedule(request))?;
+                admin.assign_schedule(request).await?;
             }
         }
         anyhow::Ok(())
@@ -151,7 +151,7 @@ async fn create(admin: &Admin, name: &str) -> anyhow::Result<()> {
     let name = name.to_owned();
     let pool = "default".to_owned();
     let request = pb::CreateVolumeRequest { name, pool, size_bytes: 1 << 16, ..Default::default() };
-    mdm_write!(admin, Admin.create_volume(request))?;
+    admin.create_volume(request).await?;
     Ok(())
 }
 
@@ -214,19 +214,19 @@ impl Operation {
             }
             Self::CreateAndDelete => {
                 create(admin, "brief").await?;
-                mdm_write!(admin, Admin.delete_volume(pb::DeleteRequest { request: None, name: "brief".to_owned() }))?;
+                admin.delete_volume(pb::DeleteRequest { request: None, name: "brief".to_owned() }).await?;
             }
             Self::MapAndUnmap => {
                 let volume = "volume-1".to_owned();
                 let map = pb::MapVolumeRequest { volume: volume.clone(), sdc: sdc.clone(), ..Default::default() };
-                mdm_write!(admin, Admin.map_volume(map))?;
-                mdm_write!(admin, Admin.unmap_volume(pb::UnmapVolumeRequest { request: None, volume, sdc }))?;
+                admin.map_volume(map).await?;
+                admin.unmap(&volume, &sdc).await?;
             }
             Self::SnapshotAndDelete => {
                 let targets = vec![pb::SnapshotTarget { volume: "volume-2".to_owned(), name: "brief".to_owned() }];
                 let take = pb::CreateSnapshotsRequest { targets, ..Default::default() };
-                let group_id = mdm_write!(admin, Snapshots.create(take))?.group_id;
-                mdm_write!(admin, Snapshots.delete(pb::DeleteSnapshotsRequest { group_id, ..Default::default() }))?;
+                let group_id = admin.create_snapshots(take).await?.group_id;
+                admin.delete_snapshots(pb::DeleteSnapshotsRequest { group_id, ..Default::default() }).await?;
             }
         }
         Ok(())

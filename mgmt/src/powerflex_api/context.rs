@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
     grpc_error_status::Reason,
@@ -134,7 +134,7 @@ impl RequestContext {
         let request =
             pb::SetLabelsRequest { request: None, kind: id.kind.entity().into(), name: id.reference(), labels };
         if !request.labels.is_empty() {
-            mdm_write!(self.caller, Properties.set_labels(request))?;
+            self.caller.set_labels(request).await?;
         }
         Ok(())
     }

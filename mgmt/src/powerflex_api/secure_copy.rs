@@ -4,7 +4,6 @@
 //! snapshot, its secure copy. Each request that would delete or overwrite the original deletes the copy first, which
 //! the MDM refuses until the retention period ends.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{self};
 
 use super::{
@@ -30,7 +29,7 @@ impl RequestContext {
     pub(super) async fn take_secure_copy(&self, original: Id, protect_for_ms: u64) -> Result<()> {
         let targets = vec![pb::SnapshotTarget { volume: original.reference(), name: COPY_NAME.to_owned() }];
         let request = pb::CreateSnapshotsRequest { targets, protect_for_ms, ..Default::default() };
-        mdm_write!(self.caller, Snapshots.create(request))?;
+        self.caller.create_snapshots(request).await?;
         Ok(())
     }
 
@@ -39,7 +38,7 @@ impl RequestContext {
         if let Some(copy) = self.secure_copy(original).await? {
             let snapshots = vec![Kind::Volume.id(copy.id).reference()];
             let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-            mdm_write!(self.caller, Snapshots.delete(request))?;
+            self.caller.delete_snapshots(request).await?;
         }
         Ok(())
     }

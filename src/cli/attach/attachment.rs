@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     id_in_place_of_name::{by_id, id_of},
     pb::{
@@ -249,7 +249,7 @@ impl Attach<'_> {
                 exists: Some(own.is_some()),
                 ..Default::default()
             };
-            let failure = match mdm_write!(session, self.what, Properties.map_volume_if(request)) {
+            let failure = match session.change(self.what, Admin::map_volume_if, request).await {
                 Ok(reply) => {
                     target.volume = reply.volume.unwrap_or_else(|| volume.clone());
                     return Ok(true);

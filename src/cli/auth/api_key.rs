@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{CreateKeyRequest, DeleteKeyRequest, KeyRow, ListKeysRequest};
 
 use super::user::{RoleArg, role_name};
@@ -82,7 +82,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 shared,
                 project: project.unwrap_or_default(),
             };
-            let key = mdm_write!(session, &format!("create API key {name}"), Users.create_key(request))?.key;
+            let key = session.change(&format!("create API key {name}"), Admin::create_key, request).await?.key;
             // `-o name` prints only the API key, for use in a shell variable.
             env.print(&Document::One(Record::new(&key).column("name", "NAME", &name).column("key", "KEY", &key)))
         }
@@ -98,7 +98,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             expect_one(found.collect(), "key", &name)?;
             let what = format!("delete API key {name}");
             let request = DeleteKeyRequest { request: None, name: name.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_key(request));
+            let delete = async |session: &Session| session.change(&what, Admin::delete_key, request).await;
             if run_confirmed(&session, args, &format!("remove API key {name}"), &name, delete).await?.is_some() {
                 eprintln!("API key {name} is deleted");
             }

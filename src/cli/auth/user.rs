@@ -1,7 +1,7 @@
 //! `pflex user`: manages users and their roles.
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::{keys::UserChange, mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read, user::UserChange};
 use pflex_proto::{
     auth::roles::Role,
     pb::{ChangeUserRequest, CreateUserRequest, DeleteUserRequest, ListUsersRequest, UserRole, UserRow, WhoAmIRequest},
@@ -119,7 +119,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                     role,
                     project: project.unwrap_or_default(),
                 };
-                mdm_write!(session, &format!("create user {name}"), Users.create_user(request))?;
+                session.change(&format!("create user {name}"), Admin::create_user, request).await?;
             }
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
@@ -149,7 +149,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let role = role.map(|role| role.to_proto().into());
             let request =
                 ChangeUserRequest { name: name.clone(), role, disabled, project, ..ChangeUserRequest::default() };
-            mdm_write!(session, &format!("change user {name}"), Users.change_user(request))?;
+            session.change(&format!("change user {name}"), Admin::change_user, request).await?;
             env.print(&fetch_document(&session, fresh, &name).await?)
         }
         Verb::Passwd { name, password } => {
@@ -158,7 +158,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let new = Some(password.read_new(&name)?);
             let request =
                 ChangeUserRequest { name: name.clone(), password: new, old_password, ..ChangeUserRequest::default() };
-            mdm_write!(session, &format!("change the password of {name}"), Users.change_user(request))?;
+            session.change(&format!("change the password of {name}"), Admin::change_user, request).await?;
             eprintln!("user {name} has a new password; earlier logins have ended");
             Ok(())
         }
@@ -168,7 +168,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("delete user {name}");
             let action = format!("remove user {name}, with logins and API keys");
             let request = DeleteUserRequest { request: None, name: name.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, Users.delete_user(request));
+            let delete = async |session: &Session| session.change(&what, Admin::delete_user, request).await;
             if run_confirmed(&session, args, &action, &name, delete).await?.is_some() {
                 eprintln!("user {name} is deleted");
             }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{
     BackupJob, BackupJobKind, BackupJobState, CancelBackupJobRequest, ListBackupJobsRequest, LostRange,
 };
@@ -67,7 +67,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Cancel { id } => {
             let request = CancelBackupJobRequest { request: None, job_id: id };
-            let job = mdm_write!(session, &format!("cancel backup job {id}"), Backups.cancel_job(request))?;
+            let job = session.change(&format!("cancel backup job {id}"), Admin::cancel_backup_job, request).await?;
             env.print(&Document::One(record(&job)))
         }
     }

@@ -18,7 +18,7 @@ use std::{collections::HashMap, path::PathBuf, time::Duration};
 
 use catalog::{BackupChoice, Catalog, CatalogChoice};
 use clap::Subcommand;
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest};
 
 use super::{CommandEnv, Target, help::name_completion::NameKind, shared::view::WatchArgs};
@@ -170,7 +170,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let session = target_session(env)?;
             let what = format!("back up {}", if metadata { "the metadata".to_owned() } else { sources.join(", ") });
             let request = CreateBackupRequest { request: None, target, sources: sources.clone(), metadata, full };
-            let job = mdm_write!(session, &what, Backups.create(request))?;
+            let job = session.change(&what, Admin::create_backup, request).await?;
             super::volume::protection_columns::warn_if_pinned(&session, &sources).await;
             job::report(env, job, wait).await
         }
@@ -201,7 +201,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             }
             let session = target_session(env)?;
             let request = BackupReference { request: None, target: choice.target.target, backup: id };
-            job::report(env, mdm_write!(session, &what, Backups.verify(request))?, wait).await
+            job::report(env, session.change(&what, Admin::verify_backup, request).await?, wait).await
         }
         Verb::Restore(args) => restore(env, args).await,
         Verb::Delete { backup, target, confirm, wait } => {
@@ -210,7 +210,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("delete backup {}", found.id);
             let action = format!("{what} ({})", catalog::summary(&found));
             let request = BackupReference { request: None, target: target.target, backup: found.id.clone() };
-            let delete = async |session: &Session| mdm_write!(session, &what, Backups.delete(request));
+            let delete = async |session: &Session| session.change(&what, Admin::delete_backup, request).await;
             match run_confirmed(&session, confirm, &action, &found.id, delete).await? {
                 Some(job) => job::report(env, job, wait).await,
                 None => Ok(()),
@@ -303,7 +303,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
         salvage,
         in_place,
     };
-    let job = mdm_write!(session, &what, Backups.restore(request))?;
+    let job = session.change(&what, Admin::restore_backup, request).await?;
     if in_place {
         eprintln!("the snapshot before-restore.job-{} of each volume keeps its previous content", job.id);
     }

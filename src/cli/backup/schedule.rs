@@ -1,7 +1,7 @@
 //! `pflex backup schedule`: automatic backups of a snapshot schedule's snapshots, with a retention of their own.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, backup::retention_warning, mdm_read};
 use pflex_common::clock::wall_ms;
 use pflex_proto::pb::{BackupRetention, BackupSchedule, RemoveBackupScheduleRequest, SetBackupScheduleRequest};
 
@@ -92,9 +92,13 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("set backup schedule {schedule}");
             let old = matching(&session, &schedule, &target).await?.into_iter().next().unwrap_or_default();
             let every_minutes = every.unwrap_or(old.every_minutes);
-            let keep = Some(keep.apply_to(old.keep));
-            let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep };
-            env.print(&Document::One(record(&mdm_write!(session, &what, Backups.set_schedule(request))?)))
+            let keep = keep.apply_to(old.keep);
+            let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep: Some(keep) };
+            let set = session.change(&what, Admin::set_backup_schedule, request).await?;
+            if let Some(warning) = retention_warning(&old, keep) {
+                eprintln!("warning: {warning}");
+            }
+            env.print(&Document::One(record(&set)))
         }
         Verb::List(view) => {
             let list = async || {
@@ -107,7 +111,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("remove backup schedule {schedule}");
             expect_one(matching(&session, &schedule, &target).await?, "backup schedule", &schedule)?;
             let request = RemoveBackupScheduleRequest { request: None, schedule: schedule.clone(), target };
-            let remove = async |session: &Session| mdm_write!(session, &what, Backups.remove_schedule(request));
+            let remove = async |session: &Session| session.change(&what, Admin::remove_backup_schedule, request).await;
             // No data is deleted, so no confirmation is needed.
             if run_confirmed(&session, ConfirmArgs { yes: true, ..confirm }, &what, &schedule, remove).await?.is_some()
             {

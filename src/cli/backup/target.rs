@@ -1,7 +1,7 @@
 //! `pflex backup target`: the buckets and directories that hold backups.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, backup::changed_location, mdm_read};
 use pflex_proto::pb::{BackupLocation, BackupTarget, RemoveBackupTargetRequest, SetBackupTargetRequest, WorkerNames};
 
 use super::{
@@ -107,7 +107,7 @@ impl Settings {
             request: None,
             target: name,
             must_be_new: is_new,
-            location: (is_new || location != old).then_some(location),
+            location: if is_new { Some(location) } else { changed_location(&old, location) },
             secrets: Some(secrets).filter(|secrets| is_new || *secrets != Default::default()),
             workers: (!self.workers.is_empty()).then_some(WorkerNames { names: self.workers }),
             bandwidth_limit: self.bandwidth,
@@ -153,7 +153,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     };
     let has_key = request.secrets.as_ref().is_some_and(|secrets| !secrets.encryption_key.is_empty());
     let session = target_session(env)?;
-    let target = mdm_write!(session, &what, Backups.set_target(request))?;
+    let target = session.change(&what, Admin::set_backup_target, request).await?;
     if has_key {
         eprintln!("note: keep a copy of the key file at another site; the backups cannot be restored without it");
     }
@@ -165,7 +165,7 @@ async fn remove(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
     let what = format!("remove backup target {name}");
     let action = if target.encrypted { format!("{what} and the cluster's copy of its key") } else { what.clone() };
     let request = RemoveBackupTargetRequest { request: None, target: name.to_owned() };
-    let remove = async |session: &Session| mdm_write!(session, &what, Backups.remove_target(request));
+    let remove = async |session: &Session| session.change(&what, Admin::remove_backup_target, request).await;
     if run_confirmed(session, confirm, &action, name, remove).await?.is_some() {
         eprintln!(
             "backup target {name} is removed; its backups are still in {}",

@@ -6,7 +6,7 @@ mod job;
 
 use std::time::Duration;
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{Access, CreateVolumeRequest, Volume};
 
 use self::job::{FILL, JOBS, Job, Limit, MAX_DEPTH, MIB, Measurement};
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: Args, env: &CommandEnv) -> Result<(), Failure> {
     let name = format!("bench-{:016x}", rand::random::<u64>());
     let what = format!("create temporary volume {name}");
     let request = CreateVolumeRequest { name, pool: args.pool, size_bytes: args.size, ..Default::default() };
-    let volume: Volume = mdm_write!(session, &what, Admin.create_volume(request))?;
+    let volume: Volume = session.change(&what, Admin::create_volume, request).await?;
 
     let jobs = signals.interrupt(run_jobs(&client, &volume, args.duration));
     let measured = client.while_mapped(&volume, Access::ReadWrite, jobs).await;

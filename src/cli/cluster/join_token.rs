@@ -3,7 +3,7 @@
 use std::{path::Path, time::Duration};
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     auth::join_token::JoinToken,
     pb::{
@@ -126,7 +126,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 project: project.unwrap_or_default(),
                 replace,
             };
-            let reply = mdm_write!(session, "create a join token", Joining.create_token(request))?;
+            let reply = session.change("create a join token", Admin::create_join_token, request).await?;
             let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
             // `-o name` prints exactly the value that the joining daemon passes to `--join`.
             let row = Record::new(&invitation).column("id", "ID", reply.id).column("join", "JOIN", &invitation);
@@ -142,7 +142,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Delete { id, confirm: args } => {
             let what = format!("delete join token {id}");
             let request = DeleteJoinTokenRequest { request: None, id };
-            let delete = async |session: &Session| mdm_write!(session, &what, Joining.delete_token(request));
+            let delete = async |session: &Session| session.change(&what, Admin::delete_join_token, request).await;
             if run_confirmed(&session, args, &format!("remove join token {id}"), &id.to_string(), delete)
                 .await?
                 .is_some()
@@ -180,12 +180,12 @@ pub(super) async fn certify(role: RoleArg, name: &str, dir: &Path, env: &Command
         replace: true,
         ..CreateJoinTokenRequest::default()
     };
-    let token = mdm_write!(session, &what, Joining.create_token(request))?.token;
+    let token = session.change(&what, Admin::create_join_token, request).await?.token;
     let token: JoinToken = token.parse().map_err(|error| Failure::new(Exit::Failed, format!("{what}: {error}")))?;
     let token = token.secret.to_string();
     let hosts = certificates.hosts();
     let request = JoinRequest { token, kind, public_key, hosts, ..JoinRequest::default() };
-    let reply = mdm_read!(session, &what, Freshness::Linearizable, Joining.join(request))?;
+    let reply = session.run(&what, async |admin| admin.join(request).await).await?;
     certificates.write(&reply.certificates.unwrap_or_default())?;
     eprintln!("wrote the certificates of {} to {}", reply.name, dir.display());
     Ok(())

@@ -1,7 +1,7 @@
 //! `pflex mdm`: the members of the quorum. `pflex cluster` has most of these commands too, under older names.
 
-use pflex_admin::mdm_read;
-use pflex_proto::pb::{AddNodeRequest, ClusterMember, RemoveNodeRequest, ReplaceNodeRequest, TransferLeaderRequest};
+use pflex_admin::members::MembershipChange;
+use pflex_proto::pb::{AddNodeRequest, ClusterMember, RemoveNodeRequest, ReplaceNodeRequest};
 
 use super::{
     members::{self, Addresses},
@@ -10,10 +10,9 @@ use super::{
 use crate::{
     base::error::Failure,
     cli::{Target, env::CommandEnv, health::component_columns::format_ago, shared::view::ViewArgs},
-    connection::{session::Freshness, status::fetch_status},
+    connection::status::fetch_status,
     daemon::MdmArgs,
     output::{Document, Record},
-    steps::members::MembershipChange,
     terminal::confirm::ConfirmArgs,
 };
 
@@ -148,8 +147,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         }
         Verb::TransferLeader(TransferLeader { to }) => {
             let what = "transfer the MDM leadership";
-            let request = TransferLeaderRequest { to: to.unwrap_or(0) };
-            let reply = mdm_read!(session, what, Freshness::Linearizable, Cluster.transfer_leader(request))?;
+            let reply = session.run(what, async |admin| admin.transfer_leader(to.unwrap_or(0)).await).await?;
             let record = Record::new(reply.leader).column("leader", "LEADER", reply.leader);
             env.print(&Document::One(record.column("term", "TERM", reply.term)))
         }

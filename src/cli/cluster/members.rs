@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use pflex_admin::members::{MembershipChange, require_member};
 use pflex_common::net::Endpoint;
 use pflex_mdm_core::planner::voters::wanted_voters;
 use pflex_proto::pb::{AddNodeRequest, ChangeMembersReply, RemoveNodeRequest};
@@ -21,7 +22,7 @@ use crate::{
         status::fetch_status,
     },
     output::{Document, Record, Value},
-    steps::members::MembershipChange,
+    steps::{change, members::advance},
     terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
@@ -42,11 +43,6 @@ pub(in crate::cli) struct Addresses {
 impl Addresses {
     pub(super) async fn request(&self, session: &Session, id: u64, spare: bool) -> Result<AddNodeRequest, Failure> {
         let status = fetch_status(session, Freshness::Linearizable).await?;
-        if spare && !status.has_codes {
-            return Err(
-                Failure::new(Exit::Conflict, "the leader's release has no spare MDMs").remedy("upgrade it first")
-            );
-        }
         let known = status
             .members
             .into_iter()
@@ -64,13 +60,9 @@ impl Addresses {
 /// Removes an MDM from the Raft group. Asks for confirmation, because its id can never be reused.
 pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: ConfirmArgs) -> Result<(), Failure> {
     let change = MembershipChange::Remove(remove);
-    // The leader reports success for removing an unknown MDM, to keep retries idempotent. Check first, so that a
-    // mistyped id is an error.
-    let status = fetch_status(&env.session()?, Freshness::Linearizable).await?;
-    if !status.members.iter().any(|member| member.id == remove.id) {
-        return Err(Failure::new(Exit::NotFound, format!("{}: no such MDM is in the cluster", change.description()))
-            .remedy("list the MDMs with `pflex mdm list`"));
-    }
+    let session = env.session()?;
+    let status = fetch_status(&session, Freshness::Linearizable).await?;
+    require_member(&status, remove.id).map_err(session.failed(&change.to_string()))?;
     let name = format!("mdm{}", remove.id);
     let left = status.members.len() - 1;
     let is_voter = status.members.iter().any(|member| member.id == remove.id && member.role != "learner");
@@ -84,7 +76,7 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
         action += &format!(", only {} of them with a vote", rest.saturating_sub(usize::from(is_demoting)));
     }
     if args.dry_run {
-        change.check(&env.session()?).await?;
+        check(&session, &change).await?;
     }
     if !confirm_local(args, &action, &name)? {
         return Ok(());
@@ -96,15 +88,15 @@ pub(super) async fn remove(env: &CommandEnv, remove: RemoveNodeRequest, args: Co
 pub(super) async fn run(env: &CommandEnv, change: MembershipChange, dry_run: bool) -> Result<(), Failure> {
     let session = env.session()?;
     if dry_run {
-        change.check(&session).await?;
-        eprintln!("would {}; nothing was done", change.description());
+        check(&session, &change).await?;
+        eprintln!("would {change}; nothing was done");
         return Ok(());
     }
     let wait = env.options.timeout.unwrap_or(LONG_TIMEOUT);
     let started = Instant::now();
     let mut last_step = None;
     loop {
-        let reply = change.step(&session.with_timeout(session.timeout().min(wait))).await?;
+        let reply = advance(&session.with_timeout(session.timeout().min(wait)), &change).await?;
         if reply.done {
             // This caches the new addresses: later commands may find no other MDM left.
             drop(fetch_status(&session.with_timeout(REFRESH_TIMEOUT), Freshness::Linearizable).await);
@@ -116,7 +108,7 @@ pub(super) async fn run(env: &CommandEnv, change: MembershipChange, dry_run: boo
             last_step = Some(reply.step.clone());
         }
         if started.elapsed() >= wait {
-            let what = format!("{}: not done within {}: {}", change.description(), format_duration(wait), reply.step);
+            let what = format!("{change}: not done within {}: {}", format_duration(wait), reply.step);
             return Err(
                 Failure::new(Exit::TimedOut, what).remedy("run the command again to resume, with a longer --timeout")
             );
@@ -129,4 +121,8 @@ fn voters(reply: &ChangeMembersReply) -> Record {
     Record::new(list.join(","))
         .hidden("voters", Value::List(reply.voters.iter().map(|id| Value::from(*id)).collect()))
         .column("members", "VOTERS", list.join(", "))
+}
+
+async fn check(session: &Session, change: &MembershipChange) -> Result<(), Failure> {
+    change::dry_run(session, async |session| advance(session, change).await).await
 }

@@ -14,7 +14,7 @@ mod upgrade_check;
 
 use std::{path::PathBuf, time::Duration};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::Admin;
 
 use super::{CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs};
 use crate::{
@@ -285,19 +285,19 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Rename { name } => {
             let request = SetClusterNameRequest { request: None, name };
-            mdm_write!(session, "rename the cluster", Cluster.set_name(request))?;
+            session.change("rename the cluster", Admin::rename_cluster, request).await?;
             let status = fetch_status(&session, Freshness::Linearizable).await?;
             let record = Record::new(&status.name).column("cluster_id", "CLUSTER", cluster_id(&status));
             env.print(&Document::One(with_name(record, &status)))
         }
         Verb::Snapshot => {
             let session = env.session()?;
-            let reply = mdm_read!(
-                session.with_timeout(session.timeout().max(LONG_TIMEOUT)),
-                "take a Raft snapshot of the MDM's metadata",
-                Freshness::Linearizable,
-                Cluster.snapshot(SnapshotRequest {})
-            )?;
+            let reply = session
+                .with_timeout(session.timeout().max(LONG_TIMEOUT))
+                .run("take a Raft snapshot of the MDM's metadata", async |admin| {
+                    admin.snapshot_metadata(SnapshotRequest {}).await
+                })
+                .await?;
             let record = Record::new(reply.last_index).column("last_index", "LAST INDEX", reply.last_index);
             env.print(&Document::One(record.column("bytes", "BYTES", reply.bytes)))
         }
@@ -314,7 +314,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {
             let what = "rotate the secret that signs IO tokens";
-            let reply = mdm_write!(session, what, Cluster.rotate_secret(RotateSecretRequest { request: None }))?;
+            let reply = session.change(what, Admin::rotate_secret, RotateSecretRequest { request: None }).await?;
             env.print(&Document::One(Record::new(reply.key_id).column("key_id", "KEY", reply.key_id)))
         }
         Verb::TransferLeader(args) => mdm::run(mdm::Verb::TransferLeader(args), env).await,

@@ -3,7 +3,7 @@
 //! The migration to TLS ([`TlsMigration`]) comes first, because otherwise processes on other hosts would be locked out.
 //! A single-host cluster skips it.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{display::names::without_repeated_kind, mdm::CallTimeouts};
 use pflex_proto::{
     pb::{CreateUserRequest, ListUsersRequest, LoginRequest, SetAccessRequest, UserRole},
@@ -68,13 +68,13 @@ pub(super) async fn secure(env: &CommandEnv, undo: bool, dry_run: bool) -> Resul
 async fn set_access(session: &Session, undo: bool, dry_run: bool) -> Result<(), Failure> {
     let what = if undo { "stop requiring authentication" } else { SECURE };
     let request = SetAccessRequest { request: None, open: undo, dry_run };
-    let reply = mdm_write!(session, what, Users.set_access(request))?;
+    let reply = session.change(what, Admin::set_access, request).await?;
     for component in &reply.shut_out {
         eprintln!("{} would be locked out when the cluster requires authentication", without_repeated_kind(component));
     }
     if dry_run {
         let request = SetAccessRequest { dry_run: false, ..request };
-        change::dry_run(session, async |session| mdm_write!(session, what, Users.set_access(request))).await?;
+        change::dry_run(session, async |session| session.change(what, Admin::set_access, request).await).await?;
     }
     let now = match (undo, reply.was_open == undo) {
         (true, true) => "the cluster already accepts unauthenticated requests",
@@ -104,7 +104,7 @@ async fn create_first_admin(env: &CommandEnv, session: &Session) -> Result<(), F
         role: UserRole::Admin.into(),
         project: String::new(),
     };
-    mdm_write!(session, "create the first administrator", Users.create_user(create))?;
+    session.change("create the first administrator", Admin::create_user, create).await?;
     eprintln!("the password of {name} is shown only once");
     let row = Record::new(&name).column("user", "USER", &name).column("password", "PASSWORD", &password);
     env.print(&Document::One(row))?;

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_mdm_core::command::{NODES_VERSION, releases::command_version_of};
 use pflex_proto::pb::{ComponentKind, NodeMaintenanceRequest};
 
@@ -55,7 +55,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
             let wait = wait && turn_can_come(session, &name).await?;
             let enter = async || {
                 let request = NodeMaintenanceRequest { request: None, node: name.clone() };
-                match mdm_write!(session, &what, Nodes.enter_maintenance(request)) {
+                match session.change(&what, Admin::enter_node_maintenance, request).await {
                     Err(refusal) if wait && refusal.exit() == Exit::Conflict => Ok(Some(refusal.without_remedy())),
                     entered => entered.map(|_| None),
                 }
@@ -67,7 +67,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
         Verb::Exit { node: NodeArg { name }, wait } => {
             let what = format!("exit maintenance of node {name}");
             let request = NodeMaintenanceRequest { request: None, node: name.clone() };
-            mdm_write!(session, &what, Nodes.exit_maintenance(request))?;
+            session.change(&what, Admin::exit_node_maintenance, request).await?;
             if wait {
                 poll(limit, async || missing(session, &what, &name).await).await?;
             }

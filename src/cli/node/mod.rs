@@ -6,8 +6,8 @@ mod remove;
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
-use pflex_proto::pb::{ComponentKind, NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
+use pflex_admin::{Admin, mdm_read, node::daemons_of};
+use pflex_proto::pb::{NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
 use crate::{
     base::{error::Failure, units::format_size},
@@ -100,11 +100,11 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("change node {name}");
             if let Some(fault_set) = changes.fault_set.or(changes.no_fault_set.then(String::new)) {
                 let request = SetNodeFaultSetRequest { request: None, node: name.clone(), fault_set };
-                mdm_write!(session, &what, Nodes.set_fault_set(request))?;
+                session.change(&what, Admin::set_node_fault_set, request).await?;
             }
             if let Some(witness) = changes.witness {
                 let request = SetNodeWitnessRequest { request: None, node: name.clone(), witness };
-                mdm_write!(session, &what, Nodes.set_witness(request))?;
+                session.change(&what, Admin::set_witness, request).await?;
             }
             env.print(&show(&name, Freshness::Linearizable).await?)
         }
@@ -119,10 +119,6 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 async fn fetch(session: &Session, name: &str, fresh: Freshness) -> Result<NodeRow, Failure> {
     let reply = mdm_read!(session, &format!("find node {name}"), fresh, Nodes.list(list_named(fresh, name)))?;
     expect_one(reply.nodes, "node", name)
-}
-
-fn daemons_of(row: &NodeRow, kind: ComponentKind) -> impl Iterator<Item = &NodeDaemon> {
-    row.daemons.iter().filter(move |daemon| daemon.kind() == kind)
 }
 
 fn record(row: &NodeRow) -> Record {

@@ -1,7 +1,7 @@
 //! `pflex gateway`: lets clients serve NVMe/TCP.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{DisableGatewayRequest, EnableGatewayRequest, NvmeGateway};
 
 use crate::{
@@ -62,13 +62,13 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             let address = address.unwrap_or_default();
             let discovery_port = discovery_port.into();
             let request = EnableGatewayRequest { request: None, client, address, discovery_port };
-            env.print(&Document::One(record(&mdm_write!(session, &what, Hosts.enable_gateway(request))?)))
+            env.print(&Document::One(record(&session.change(&what, Admin::enable_gateway, request).await?)))
         }
         Verb::Disable { client, confirm } => {
             let what = format!("disable gateway {client}");
             super::paths::warn_about_hosts_of(&session, &client).await?;
             let request = DisableGatewayRequest { request: None, client: client.clone() };
-            let disable = async |session: &Session| mdm_write!(session, &what, Hosts.disable_gateway(request));
+            let disable = async |session: &Session| session.change(&what, Admin::disable_gateway, request).await;
             if run_confirmed(&session, confirm, &what, &client, disable).await?.is_some() {
                 eprintln!("client {client} is no longer a gateway");
             }

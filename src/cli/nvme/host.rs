@@ -1,7 +1,7 @@
 //! `pflex host`: manages the hosts that attach volumes over NVMe/TCP.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::display::safety_warnings;
 use pflex_proto::{
     network::Network,
@@ -142,12 +142,12 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Set { name, new_secrets: false, no_auth: false, networks, any_network: _ } => {
             let what = format!("change host {name}");
             let request = SetHostNetworksRequest { request: None, name, networks: texts(&networks) };
-            env.print(&Document::One(record(&mdm_write!(session, &what, Hosts.set_networks(request))?)))
+            env.print(&Document::One(record(&session.change(&what, Admin::set_host_networks, request).await?)))
         }
         Verb::Set { name, new_secrets, .. } => {
             let what = format!("change host {name}");
             let request = SetHostAuthenticationRequest { request: None, name, required: new_secrets };
-            let host = mdm_write!(session, &what, Hosts.set_authentication(request))?;
+            let host = session.change(&what, Admin::set_host_authentication, request).await?;
             if new_secrets {
                 eprintln!("warning: {}", safety_warnings::new_host_secrets(&host.name));
             }
@@ -185,7 +185,7 @@ async fn create(args: CreateArgs, session: &Session) -> Result<NvmeHost, Failure
     let identifiers = identifiers.unwrap_or_default().into();
     let request =
         CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
-    mdm_write!(session, &what, Hosts.create_with_options(request))
+    session.change(&what, Admin::create_host_with_options, request).await
 }
 
 struct Hosts;
@@ -203,7 +203,7 @@ impl ObjectKind for Hosts {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Admin.delete_sdc(request)).map(drop)
+        session.change(what, Admin::delete_client, request).await.map(drop)
     }
 }
 

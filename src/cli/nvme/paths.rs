@@ -1,10 +1,7 @@
 //! Which NVMe hosts a command would disturb.
 
 use pflex_admin::mdm_read;
-use pflex_proto::{
-    id_in_place_of_name::id_of,
-    pb::{NvmeGateway, NvmeHost},
-};
+use pflex_proto::pb::{NvmeGateway, NvmeHost};
 
 use crate::{
     base::error::Failure,
@@ -29,17 +26,8 @@ pub(in crate::cli) async fn gateways(session: &Session, fresh: Freshness) -> Res
 
 /// Warns about the hosts that lose a path when `client`, a name or `id:N`, stops being a gateway.
 pub(in crate::cli) async fn warn_about_hosts_of(session: &Session, client: &str) -> Result<(), Failure> {
-    let mut gateways = gateways(session, FRESH).await?.into_iter();
-    let Some(NvmeGateway { client, connected_hosts: count @ 1.., .. }) =
-        gateways.find(|gateway| gateway.client == client || id_of(client) == Some(gateway.sdc_id.into()))
-    else {
-        return Ok(());
-    };
-    eprintln!("warning: {client} is a gateway; NVMe hosts that lose a path: {count}");
-    for host in connected_hosts(session).await? {
-        if host.connected_gateways == [client.as_str()] {
-            eprintln!("warning: {client} is the only path of host {}, whose IO will wait", host.name);
-        }
+    for warning in session.run("list gateways", async |admin| admin.lost_paths(client).await).await? {
+        eprintln!("warning: {warning}");
     }
     Ok(())
 }

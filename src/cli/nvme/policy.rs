@@ -1,6 +1,6 @@
 //! `pflex host policy`: lets the PowerFlex API create hosts without secrets, as OpenStack needs.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_mdm_core::state::listed;
 use pflex_proto::{
     network::Network,
@@ -33,7 +33,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         return env.print(&Document::One(record(policy)));
     }
     let request = SetHostPolicyRequest { request: None, networks: texts(&args.networks) };
-    let policy = mdm_write!(session, "change the host policy", Hosts.set_policy(request))?;
+    let policy = session.change("change the host policy", Admin::set_host_policy, request).await?;
     if !policy.differing_hosts.is_empty() {
         eprintln!(
             "warning: these hosts keep their own networks, and still need no secret: {}; change each with `pflex host \

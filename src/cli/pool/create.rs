@@ -1,8 +1,10 @@
 //! `pflex pool create`.
 
 use clap::ValueEnum;
-use pflex_admin::pool::{Scheme, parse_compression, scheme_message};
-use pflex_common::display::safety_warnings;
+use pflex_admin::{
+    Admin,
+    pool::{Scheme, parse_compression, scheme_message},
+};
 use pflex_proto::pb::{Compression, CreatePoolRequest, WritePolicy};
 
 use super::{parse_power_of_two, warn_of_min_in_sync};
@@ -56,11 +58,9 @@ enum Policy {
 pub(super) async fn run(session: &Session, args: Args) -> Result<(), Failure> {
     let what = format!("create pool {}", args.name);
     let request = request(args, &what)?;
-    let min_in_sync = request.min_in_sync;
-    let pool = session.leader().await?.create_pool(request).await.map_err(session.unchanged(&what))?;
-    if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
-        return Err(Failure::new(Exit::Conflict, why));
-    }
+
+    let pool = session.change(&what, Admin::create_pool, request).await?;
+
     if pool.erasure.is_some() {
         report_protection(session, &pool.name).await?;
     }

@@ -11,7 +11,7 @@ pub(super) mod set_copies;
 mod thresholds;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write, pool::parse_compression};
+use pflex_admin::{Admin, mdm_read, pool::parse_compression};
 use pflex_common::display::{format_ms, safety_warnings, size::format_size};
 use pflex_proto::pb::{
     Compression, DeleteRequest, EntityKind, ListRequest, Pool, PoolRow, RebuildEstimate, RenameKind,
@@ -180,13 +180,13 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::SetCompression { name, compression } => {
             let request = SetCompressionRequest { request: None, pool: name.clone(), compression: compression.into() };
-            mdm_write!(session, &format!("set the compression of pool {name}"), Admin.set_compression(request))?;
+            session.change(&format!("set the compression of pool {name}"), Admin::set_compression, request).await?;
             verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetMinInSync { name, replicas } => {
             let what = format!("set the minimum of in-sync replicas of pool {name}");
             let request = SetMinInSyncRequest { request: None, pool: name.clone(), min_in_sync: replicas };
-            warn_of_min_in_sync(&mdm_write!(session, &what, Admin.set_min_in_sync(request))?);
+            warn_of_min_in_sync(&session.change(&what, Admin::set_min_in_sync, request).await?);
             verbs::print::<Pools>(env, &session, &name).await
         }
         Verb::SetThresholds { name, levels } => {
@@ -226,7 +226,7 @@ impl ObjectKind for Pools {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Admin.delete_pool(request)).map(drop)
+        session.change(what, Admin::delete_pool, request).await.map(drop)
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use clap::Subcommand;
 use pflex_admin::{
-    mdm_read, mdm_write,
+    Admin, mdm_read,
     pg::{self, PgState},
 };
 use pflex_proto::pb::{FreezePgRequest, ListPgsRequest, Pg, Pool, PromotePgRequest, UnfreezePgRequest};
@@ -115,7 +115,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let table = PgTable::load(&session, Freshness::Linearizable, String::new()).await?;
             let (pool, found) = table.find(&pg)?;
             let request = UnfreezePgRequest { request: None, pool: pool.name.clone(), index: index(found) };
-            mdm_write!(session, &format!("unfreeze pg {pg}"), Recovery.unfreeze_pg(request))?;
+            session.change(&format!("unfreeze pg {pg}"), Admin::unfreeze_pg, request).await?;
             eprintln!("pg {pg} is no longer frozen; volumes of pool {} get IO tokens again", pool.name);
             Ok(())
         }
@@ -145,7 +145,7 @@ async fn force_promote(
     let pool = pool.name.clone();
     let index = index(pg);
     let request = FreezePgRequest { request: None, pool: pool.clone(), index, device_id };
-    let freeze = async |session: &Session| mdm_write!(session, &what, Recovery.freeze_pg(request));
+    let freeze = async |session: &Session| session.change(&what, Admin::freeze_pg, request).await;
     let Some(frozen) = run_confirmed(session, confirm, &action, &id, freeze).await? else { return Ok(()) };
     eprintln!(
         "pg {id} is frozen; {} volumes of pool {pool} get no new IO tokens until the promotion ends",
@@ -156,7 +156,7 @@ async fn force_promote(
     let mut has_explained = false;
     loop {
         let request = PromotePgRequest { request: None, pool: pool.clone(), index, device_id };
-        let reply = mdm_write!(session, &what, Recovery.promote_pg(request))?;
+        let reply = session.change(&what, Admin::promote_pg, request).await?;
         if reply.wait_ms == 0 {
             eprintln!(
                 "promoted the replica of pg {id} on {}; the writes held only by {} are lost",

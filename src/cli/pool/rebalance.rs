@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{ListRebuildsRequest, PlanRebalanceReply, PlanRebalanceRequest, RebalanceRequest};
 
 use crate::{
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(env: &CommandEnv, session: &Session, pool: &str, args: &Args) -> Result<(), Failure> {
     let what = format!("rebalance pool {pool}");
     let request = RebalanceRequest { request: None, pool: pool.to_owned(), cancel: args.cancel };
-    let start = async |session: &Session| mdm_write!(session, &what, Topology.rebalance(request));
+    let start = async |session: &Session| session.change(&what, Admin::rebalance, request).await;
     if args.dry_run {
         // Print the rebalance plan first: a read-only user may see it, but fails the permission check that follows.
         dry_run(env, session, &what, pool).await?;

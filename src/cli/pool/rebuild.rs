@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use clap::{Subcommand, ValueEnum};
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     pb::{Pool, RebuildRow, SetRebuildPolicyRequest},
     rebuild_policy::{RebuildMode, RebuildPolicy},
@@ -204,7 +204,7 @@ fn policy_request(pool: Option<String>) -> SetRebuildPolicyRequest {
 }
 
 async fn set_policy(session: &Session, what: &str, change: SetRebuildPolicyRequest) -> Result<Vec<Pool>, Failure> {
-    Ok(mdm_write!(session, what, Work.set_rebuild_policy(change))?.pools)
+    Ok(session.change(what, Admin::set_rebuild_policy, change).await?.pools)
 }
 
 async fn policies(session: &Session, pool: Option<String>) -> Result<Vec<Pool>, Failure> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     pb::{PoolScrub, StartScrubRequest},
     sizes_and_chunk_to_pg::CHUNK_SIZE,
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, wait: bool) -> Result<(), Failure> {
     let what = format!("scrub pool {name}");
     let request = StartScrubRequest { request: None, pool: name.to_owned() };
-    match mdm_write!(session, &what, Topology.start_scrub(request)) {
+    match session.change(&what, Admin::start_scrub, request).await {
         Err(refusal) if wait && refusal.exit() == Exit::Conflict => eprintln!("waiting to start the scrub: {refusal}"),
         started => {
             started?;

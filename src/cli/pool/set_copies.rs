@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::SetCopiesRequest;
 
 use crate::{
@@ -36,7 +36,7 @@ pub(crate) async fn run(env: &CommandEnv, session: &Session, name: &str, args: A
     let confirm = ConfirmArgs { yes: confirm.yes || copies >= before, ..confirm };
     let action = format!("change the copies of pool {name} from {before} to {copies}");
     let request = SetCopiesRequest { request: None, pool: name.to_owned(), copies };
-    let set = async |session: &Session| mdm_write!(session, &what, Admin.set_copies(request));
+    let set = async |session: &Session| session.change(&what, Admin::set_copies, request).await;
     let Some(pool) = run_confirmed(session, confirm, &action, name, set).await? else { return Ok(()) };
     super::warn_of_min_in_sync(&pool);
     if copies > before {

@@ -1,6 +1,6 @@
 //! `pflex pool set-thresholds`: the fill levels at which a pool is reported as filling up or nearly full.
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::SetPoolThresholdsRequest;
 
 use crate::{base::error::Failure, connection::session::Session};
@@ -23,7 +23,7 @@ pub(super) async fn run(session: &Session, pool: &str, args: Args) -> Result<(),
         nearly_full_percent: args.nearly_full,
     };
     let what = format!("set the capacity thresholds of pool {pool}");
-    mdm_write!(session, &what, Admin.set_pool_thresholds(request)).map(drop)
+    session.change(&what, Admin::set_pool_thresholds, request).await.map(drop)
 }
 
 /// The API uses 0 for the cluster's setting.

@@ -8,7 +8,7 @@ use std::{ops::ControlFlow, time::Duration};
 
 use clap::Subcommand;
 use output_record::record;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::clock::wall_ms;
 use pflex_proto::pb::{
     ChangeReplicationRequest, CloneStandbyRequest, CreateReplicationRequest, Replication, ReplicationReference,
@@ -167,7 +167,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let barrier_session = snapshot::with_barrier_timeout(env, &session);
     let change = async |verb: &str, request: ChangeReplicationRequest| {
         let what = format!("{verb} replication {}", request.name);
-        env.print(&Document::One(record(&mdm_write!(session, &what, Replications.change(request))?)))
+        env.print(&Document::One(record(&session.change(&what, Admin::change_replication, request).await?)))
     };
     let set_paused = |name, paused| ChangeReplicationRequest { name, paused: Some(paused), ..Default::default() };
     match verb {
@@ -227,7 +227,7 @@ async fn create(env: &CommandEnv, session: &Session, args: CreateArgs) -> Result
     };
     let mut replication = match existing {
         Some(replication) => replication,
-        None => mdm_write!(session, &what, Replications.create(request))?,
+        None => session.change(&what, Admin::create_replication, request).await?,
     };
     if wait {
         let poll = async || {
@@ -252,7 +252,7 @@ async fn delete(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
         }
     };
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let delete = async |session: &Session| mdm_write!(session, &what, Replications.delete(request));
+    let delete = async |session: &Session| session.change(&what, Admin::delete_replication, request).await;
     if run_confirmed(session, confirm, &action, name, delete).await?.is_some() {
         eprintln!(
             "replication {name} is deleted here, and its volumes are kept; also delete it on peer {}",
@@ -264,7 +264,7 @@ async fn delete(session: &Session, name: &str, confirm: ConfirmArgs) -> Result<(
 
 async fn clone_standby(env: &CommandEnv, session: &Session, name: &str, suffix: String) -> Result<(), Failure> {
     let request = CloneStandbyRequest { request: None, name: name.to_owned(), suffix };
-    let reply = mdm_write!(session, &format!("test replication {name}"), Replications.clone_standby(request))?;
+    let reply = session.change(&format!("test replication {name}"), Admin::clone_standby, request).await?;
     let names: Vec<&str> = reply.clones.iter().map(|clone| clone.name.as_str()).collect();
     if env.options.output == Some(crate::output::Format::Name) {
         return env.print(&Document::List("clones", names.iter().map(Record::new).collect()));

@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, path::PathBuf, time::Duration};
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::net::Endpoint;
 use pflex_proto::pb::{
     AddPeerRequest, ChangePeerRequest, InvitePeerRequest, Peer, PeerSettings, PeerState, PeerWorker, RemovePeerRequest,
@@ -132,7 +132,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             let what = format!("invite peer {name}");
             let valid_ms = valid.as_millis().try_into().unwrap_or(u64::MAX);
             let request = InvitePeerRequest { request: None, peer: name, settings: Some(settings.into()), valid_ms };
-            let reply = mdm_write!(session, &what, Replications.invite_peer(request))?;
+            let reply = session.change(&what, Admin::invite_peer, request).await?;
             let mut record = record(&reply.peer.unwrap_or_default()).column("token", "TOKEN", &reply.token);
             record.name = reply.token;
             env.print(&Document::One(record))?;
@@ -150,7 +150,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
                 None => {
                     let token = text_file::secret_file("token file", &token_file)?;
                     let request = AddPeerRequest { request: None, peer: name, settings: Some(settings.into()), token };
-                    mdm_write!(session, &what, Replications.add_peer(request))?
+                    session.change(&what, Admin::add_peer, request).await?
                 }
             };
             if wait {
@@ -163,7 +163,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
         Verb::Set { name, settings } => {
             let what = format!("change peer {name}");
             let request = ChangePeerRequest { request: None, peer: name, settings: Some(settings.into()) };
-            env.print(&Document::One(record(&mdm_write!(session, &what, Replications.change_peer(request))?)))
+            env.print(&Document::One(record(&session.change(&what, Admin::change_peer, request).await?)))
         }
         Verb::List(view) => {
             let fresh = view.freshness();
@@ -180,7 +180,7 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             find(&session, FRESH, &name).await?;
             let what = format!("remove peer {name}");
             let request = RemovePeerRequest { request: None, peer: name.clone() };
-            let remove = async |session: &Session| mdm_write!(session, &what, Replications.remove_peer(request));
+            let remove = async |session: &Session| session.change(&what, Admin::remove_peer, request).await;
             if run_confirmed(&session, confirm, &what, &name, remove).await?.is_some() {
                 eprintln!("peer {name} is removed; also run `pflex peer remove` on that cluster");
             }

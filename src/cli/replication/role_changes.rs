@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{DemoteRequest, PeerState, Replication, ReplicationReference, ReplicationRole, ReplicationState};
 
 use super::{
@@ -29,7 +29,7 @@ pub(super) async fn switchover(env: &CommandEnv, session: &Session, name: &str, 
     let what = format!("switch over replication {name}");
     let follow = format!("replication show {name}");
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let mut replication = mdm_write!(session, &what, Replications.switchover(request))?;
+    let mut replication = session.change(&what, Admin::switchover, request).await?;
     if wait {
         let poll = async || {
             let now = find(session, FRESH, name).await?;
@@ -94,7 +94,7 @@ pub(super) async fn failover(
         );
     }
     let request = ReplicationReference { request: None, name: name.to_owned() };
-    let promote = async |session: &Session| mdm_write!(session, &what, Replications.failover(request.clone()));
+    let promote = async |session: &Session| session.change(&what, Admin::failover, request.clone()).await;
     let Some(reply) = check_and_confirm(session, confirm, &action, name, promote).await? else { return Ok(()) };
     let age_ms = Some(reply.age_ms).filter(|_| reply.recovery_point_at_ms != 0);
     if is_standby && age_ms.is_none() {
@@ -132,7 +132,7 @@ pub(super) async fn demote(
         before.peer
     );
     let request = DemoteRequest { request: None, name: name.to_owned(), discard_changes };
-    let demote = async |session: &Session| mdm_write!(session, &what, Replications.demote(request.clone()));
+    let demote = async |session: &Session| session.change(&what, Admin::demote, request.clone()).await;
     let Some(reply) = check_and_confirm(session, confirm, &action, name, demote).await? else { return Ok(()) };
     eprintln!("this cluster is now the standby of replication {name}");
     if !reply.safety_snapshots.is_empty() {

@@ -1,7 +1,7 @@
 //! Generic `list`, `show`, `rename` and `delete` verbs for named objects such as domains, pools, servers and clients.
 //! Each [`ObjectKind`] defines how its rows are fetched, printed and removed.
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{DeleteRequest, EntityKind, ListRequest, RenameKind, RenameObjectRequest};
 
 use super::{label_selector::ListArgs, view::ViewArgs};
@@ -77,7 +77,7 @@ pub(crate) async fn rename<K: ObjectKind>(
     let name = name.to_owned();
     let new_name = new_name.to_owned();
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name: new_name.clone() };
-    mdm_write!(session, &what, Topology.rename(request))?;
+    session.change(&what, Admin::rename, request).await?;
     print::<K>(env, session, &new_name).await
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_proto::pb::{CreateSnapshotsRequest, SnapshotTarget, Volume};
 
 use super::{CommandEnv, FRESH, NameKind, find, print, with_barrier_timeout};
@@ -40,7 +40,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
     };
     let session = with_barrier_timeout(env, session);
     let what = format!("create snapshot {}", names.join(", "));
-    let snapshots = match mdm_write!(session, &what, Snapshots.create(request)) {
+    let snapshots = match session.change(&what, Admin::create_snapshots, request).await {
         Ok(reply) => reply.snapshots,
         Err(failure) if args.if_not_exists && failure.exit() == Exit::Conflict => {
             existing(&session, &names, &args).await.ok_or(failure)?

@@ -9,17 +9,17 @@ mod undelete;
 use std::time::Duration;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{
         DeleteSnapshotsRequest, EntityKind, MakeWritableRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
-        SnapshotsReply, SnapshotsRequest, Volume,
+        SnapshotsReply, Volume,
     },
 };
 
 use super::{
-    CommandEnv, attach,
+    CommandEnv,
     help::name_completion::NameKind,
     shared::{label_selector::ListArgs, lookup::Names, view::ViewArgs},
     transfer::snapshot_diff,
@@ -162,12 +162,12 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Protect { snapshot, time } => {
             let what = format!("protect snapshot {snapshot}");
             let request = ProtectSnapshotRequest { request: None, snapshot, for_ms: time.as_millis() as u64 };
-            print(env, &session, &[mdm_write!(session, &what, Snapshots.protect(request))?]).await
+            print(env, &session, &[session.change(&what, Admin::protect_snapshot, request).await?]).await
         }
         Verb::MakeWritable { snapshot } => {
             let what = format!("make snapshot {snapshot} writable");
             let request = MakeWritableRequest { request: None, snapshot };
-            print(env, &session, &[mdm_write!(session, &what, Snapshots.make_writable(request))?]).await
+            print(env, &session, &[session.change(&what, Admin::make_writable, request).await?]).await
         }
     }
 }
@@ -206,20 +206,7 @@ async fn fetch_all_pages(
     volume: &str,
     group: Option<u64>,
 ) -> Result<SnapshotsReply, Failure> {
-    let stale = fresh.is_stale();
-    let volume = volume.to_owned();
-    let group_id = group.unwrap_or(0);
-    let mut request = SnapshotsRequest { stale, volume, group_id, ..SnapshotsRequest::default() };
-    let mut all = SnapshotsReply::default();
-    loop {
-        let page = mdm_read!(session, "list snapshots", fresh, Snapshots.list(request.clone()))?;
-        all.snapshots.extend(page.snapshots);
-        all.levels.extend(page.levels);
-        if page.next_after_id == 0 {
-            return Ok(all);
-        }
-        request.after_id = page.next_after_id;
-    }
+    session.admin(fresh).await?.snapshots(volume, group).await.map_err(session.failed("list snapshots"))
 }
 
 pub(super) async fn find(session: &Session, fresh: Freshness, name: &str) -> Result<Volume, Failure> {
@@ -259,7 +246,8 @@ async fn delete(
     };
     let object = format!("snapshot{} {}", if names.len() == 1 { "" } else { "s" }, names.join(", "));
     let request = DeleteSnapshotsRequest { request: None, snapshots: names.clone(), group_id: 0 };
-    let delete = async |session: &Session| mdm_write!(session, &format!("delete {object}"), Snapshots.delete(request));
+    let delete =
+        async |session: &Session| session.change(&format!("delete {object}"), Admin::delete_snapshots, request).await;
     if run_confirmed(session, args, &format!("remove {object}"), first, delete).await?.is_some() {
         eprintln!("deleted {object}");
     }
@@ -274,23 +262,28 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     }
     let target = to.clone().unwrap_or_else(|| volume_of(&found));
     let what = format!("restore snapshot {snapshot}");
-    let attached = where_attached(session, &target).await?;
-    if let Some(places) = &attached {
-        // Even a read-only device keeps serving the previous content from the host's page cache.
-        let why = format!("volume {target} is {places}, where cached data would not match the snapshot");
-        if !while_mapped {
-            return Err(Failure::new(Exit::Conflict, format!("{what}: {why}"))
-                .remedy("unmount it there first; then detach or unmap it, or give --while-mapped"));
+    let mut attached = String::new();
+    let permission = match session.run(&what, async |admin| admin.check_restore(&target).await).await? {
+        Ok(permission) => permission,
+        Err(places) => {
+            let why = format!("volume {target} is {}, where cached data would not match the snapshot", places.0);
+            if !while_mapped {
+                return Err(Failure::new(Exit::Conflict, format!("{what}: {why}"))
+                    .remedy("unmount it there first; then detach or unmap it, or give --while-mapped"));
+            }
+            eprintln!("warning: {why}; it must be unmounted and closed there first");
+            attached = format!(" ({})", places.0);
+            places.accept()
         }
-        eprintln!("warning: {why}; it must be unmounted and closed there first");
-    }
-    let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
+    };
     let irreversibly = if no_safety_snapshot { "irreversibly " } else { "" };
     let action = format!("{irreversibly}replace the content of volume {target}{attached} with that of {snapshot}");
     let volume = to.unwrap_or_default();
     let safety_name = safety_name.unwrap_or_default();
     let request = RestoreVolumeRequest { request: None, snapshot, volume, safety_name, while_mapped };
-    let restore = async |session: &Session| mdm_write!(session, &what, Snapshots.restore(request));
+    let restore = async |session: &Session| {
+        session.leader().await?.restore_volume(&permission, request).await.map_err(session.unchanged(&what))
+    };
     let Some(reply) = run_confirmed(&with_barrier_timeout(env, session), confirm, &action, &target, restore).await?
     else {
         return Ok(());
@@ -298,24 +291,13 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     let mut safety = reply.safety_snapshot;
     if let Some(unwanted) = safety.as_ref().filter(|_| no_safety_snapshot) {
         let what = format!("delete the safety snapshot {}", unwanted.name);
-        let request = DeleteSnapshotsRequest { snapshots: vec![by_id(unwanted.id)], ..Default::default() };
         // The restore has succeeded, and the exit status must say so.
-        match mdm_write!(session, &what, Snapshots.delete(request)) {
-            Ok(_) => safety = None,
+        match session.change(&what, Admin::drop_safety_snapshot, unwanted).await {
+            Ok(()) => safety = None,
             Err(failure) => eprintln!("warning: {failure}"),
         }
     }
     print_restored(env, &reply.volume.unwrap_or_default(), found, safety)
-}
-
-/// Says where a volume is attached. If there is no such volume, the request that follows reports that.
-async fn where_attached(session: &Session, name: &str) -> Result<Option<String>, Failure> {
-    let reply = mdm_read!(session, "find the volume", FRESH, Admin.list_volumes(list_named(FRESH, name)));
-    match reply.map(|mut reply| reply.volumes.pop()) {
-        Ok(Some(volume)) => attach::where_attached(session, &volume).await,
-        Err(failure) if failure.exit() != Exit::NotFound => Err(failure),
-        _ => Ok(None),
-    }
 }
 
 fn print_restored(

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::clock::wall_ms;
 use pflex_mdm_core::state::model;
 use pflex_proto::pb::{
@@ -182,17 +182,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             if !(if_not_exists && find(&session, &name).await.is_ok_and(same)) {
                 let what = format!("create schedule {name}");
                 let schedule = name.clone();
-                let request = SetScheduleRequest {
-                    schedule,
-                    every_minutes,
-                    keep,
-                    calendar,
-                    must_be_new: true,
-                    ..Default::default()
-                };
-                // An MDM that would ignore the calendar has no preview, and so fails here.
-                preview(&session, &what, &request).await?;
-                mdm_write!(session, &what, Snapshots.set_schedule(request))?;
+                let request = SetScheduleRequest { schedule, every_minutes, keep, calendar, ..Default::default() };
+                session.change(&what, Admin::create_schedule, request).await?;
             }
             name
         }
@@ -247,7 +238,7 @@ async fn change(
 ) -> Result<String, Failure> {
     let mut request = ChangeScheduleRequest { schedule: name.to_owned(), ..Default::default() };
     fill(&mut request);
-    Ok(mdm_write!(session, &format!("{verb} schedule {name}"), Snapshots.change_schedule(request))?.name)
+    Ok(session.change(&format!("{verb} schedule {name}"), Admin::change_schedule, request).await?.name)
 }
 
 /// Changes a snapshot schedule and returns whether it did. Only a change that deletes snapshots must be confirmed.
@@ -258,7 +249,8 @@ async fn set(
     mut args: ConfirmArgs,
 ) -> Result<bool, Failure> {
     let what = format!("change schedule {}", now.name);
-    let action = match preview(session, &what, &request).await? {
+    let plan = session.run(&what, async |admin| admin.plan_schedule(request).await).await?;
+    let action = match &plan.preview {
         SchedulePreview { deleted_snapshots, deleted_count: count @ 1.. } => {
             eprintln!(
                 "these snapshots will be deleted when the next ones have been taken, unless mapped or protected:"
@@ -277,19 +269,14 @@ async fn set(
             what.clone()
         }
     };
-    let set = async |session: &Session| mdm_write!(session, &what, Snapshots.set_schedule(request));
+    let set = async |session: &Session| session.change(&what, Admin::set_schedule, plan).await;
     Ok(run_confirmed(session, args, &action, &now.name, set).await?.is_some())
-}
-
-/// Asks the MDM which snapshots a schedule change would delete.
-async fn preview(session: &Session, what: &str, request: &SetScheduleRequest) -> Result<SchedulePreview, Failure> {
-    mdm_read!(session, what, FRESH, Snapshots.preview_schedule(request.clone()))
 }
 
 async fn assign(session: &Session, schedule: &str, volumes: Vec<String>) -> Result<(), Failure> {
     for volume in volumes {
         let request = AssignScheduleRequest { request: None, volume: volume.clone(), schedule: schedule.to_owned() };
-        mdm_write!(session, &format!("set the schedule of volume {volume}"), Snapshots.assign_schedule(request))?;
+        session.change(&format!("set the schedule of volume {volume}"), Admin::assign_schedule, request).await?;
         match schedule {
             "" => eprintln!("volume {volume} is on no schedule"),
             name => eprintln!("volume {volume} is on schedule {name}"),
@@ -326,7 +313,7 @@ impl ObjectKind for Schedules {
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
         let request = DeleteScheduleRequest { request: None, schedule: request.name };
-        mdm_write!(session, what, Snapshots.delete_schedule(request)).map(drop)
+        session.change(what, Admin::delete_schedule, request).await.map(drop)
     }
 }
 

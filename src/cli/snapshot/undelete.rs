@@ -1,6 +1,6 @@
 //! `pflex snapshot restore` for a snapshot whose volume was deleted: recreates the volume under its name.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{UndeleteVolumeRequest, Volume};
 
 use super::{CommandEnv, FRESH, list_named, print_restored, volume_of};
@@ -29,7 +29,7 @@ pub(super) async fn run(
     let name = volume_of(&snapshot);
     let what = format!("bring back the deleted volume {name} from {}", snapshot.name);
     let request = UndeleteVolumeRequest { request: None, snapshot: snapshot.name.clone() };
-    let undelete = async |session: &Session| mdm_write!(session, &what, Snapshots.undelete(request));
+    let undelete = async |session: &Session| session.change(&what, Admin::undelete_volume, request).await;
     let Some(volume) = run_confirmed(session, args, &what, &name, undelete).await? else { return Ok(()) };
     eprintln!("volume {name} is back, with a new id and without its mappings, labels and schedule");
     print_restored(env, &volume, snapshot, None)

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{ConvertDeviceRequest, Device, MetadataLocation};
 
 use crate::{
@@ -83,7 +83,7 @@ async fn order(session: &Session, ids: &[u32]) -> (Vec<u32>, Result<(), Failure>
     for &device_id in ids {
         let what = format!("convert device {device_id}");
         let request = ConvertDeviceRequest { request: None, device_id };
-        let convert = async || mdm_write!(session, &what, Topology.convert_device(request));
+        let convert = async || session.change(&what, Admin::convert_device, request).await;
         match convert().await {
             Ok(_) => ordered.push(device_id),
             Err(failure) => {

@@ -1,15 +1,10 @@
 //! `pflex device`: manages the disks that storage servers have registered.
 
-use std::collections::BTreeSet;
-
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write, pg::needs_holder};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     ids::DeviceUuid,
-    pb::{
-        AssignDeviceRequest, Device, EntityKind, ListPgsRequest, MetadataLocation, RemoveDeviceRequest,
-        ResetDeviceRequest,
-    },
+    pb::{AssignDeviceRequest, Device, EntityKind, MetadataLocation, RemoveDeviceRequest, ResetDeviceRequest},
 };
 
 use super::{convert, device_stats, drain};
@@ -131,7 +126,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { id, pool, if_not_exists } => {
             let what = format!("add device {id} to pool {pool}");
             let request = AssignDeviceRequest { request: None, device_id: id, pool, if_not_exists };
-            mdm_write!(session, &what, Topology.assign_device(request))?;
+            session.change(&what, Admin::assign_device, request).await?;
             env.print(&Document::One(find(&session, id).await?))
         }
         Verb::Convert(args) => convert::run(env, &session, args).await,
@@ -145,7 +140,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             find(&session, id).await?;
             let what = format!("remove device {id}");
             let request = RemoveDeviceRequest { request: None, device_id: id };
-            let remove = async |session: &Session| mdm_write!(session, &what, Topology.remove_device(request));
+            let remove = async |session: &Session| session.change(&what, Admin::remove_device, request).await;
             if run_confirmed(&session, confirm, &what, &id.to_string(), remove).await?.is_some() {
                 eprintln!("device {id} is removed");
             }
@@ -158,7 +153,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
 async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("reset device {id}");
     let preview = ResetDeviceRequest { request: None, device_id: id, dry_run: true, as_it_is };
-    let impact = mdm_write!(session, &what, Recovery.reset_device(preview))?;
+    let impact = session.change(&what, Admin::reset_device, preview).await?;
     eprintln!("server {} refuses {}: {}", impact.sds, impact.path, impact.refused);
     let lost = match impact.needed.len() {
         0 => "no data is lost: every placement group on it is served by another replica".to_owned(),
@@ -174,7 +169,7 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
         false => format!("permanently erase device {id} on server {} ({lost})", impact.sds),
     };
     let request = ResetDeviceRequest { request: None, device_id: id, dry_run: false, as_it_is };
-    let reset = async |session: &Session| mdm_write!(session, &what, Recovery.reset_device(request));
+    let reset = async |session: &Session| session.change(&what, Admin::reset_device, request).await;
     if run_confirmed(session, confirm, &action, &id.to_string(), reset).await?.is_some() {
         let becomes = if as_it_is { "serves its older files" } else { "is reinitialized as empty" };
         eprintln!(
@@ -188,18 +183,11 @@ async fn reset(session: &Session, id: u32, as_it_is: bool, confirm: ConfirmArgs)
 /// Removes a device of a coded pool with its shards, after showing what is at risk and asking for confirmation.
 async fn discard(session: &Session, id: u32, confirm: ConfirmArgs) -> Result<(), Failure> {
     let what = format!("discard device {id}");
-    let fresh = Freshness::Linearizable;
     find(session, id).await?;
-    let servers = mdm_read!(session, &what, fresh, Admin.list_sds(list_all(fresh)))?.sds;
-    let in_service: BTreeSet<u32> =
-        servers.iter().flat_map(|row| &row.devices).filter(|device| device.alive).map(|device| device.id).collect();
-    let pgs = mdm_read!(session, &what, fresh, Admin.list_pgs(ListPgsRequest::default()))?.pgs;
-    let risk = match pgs.iter().filter(|pg| needs_holder(pg, id, |other| in_service.contains(&other))).count() {
-        0 => "no placement group needs its shards".to_owned(),
-        count => format!("data may be lost: {count} of its placement groups have too few other shards in service"),
-    };
+    let risk = session.run(&what, async |admin| admin.discard_warning(id).await).await?;
+    let risk = risk.as_deref().unwrap_or("no placement group needs its shards");
     let request = RemoveDeviceRequest { request: None, device_id: id };
-    let discard = async |session: &Session| mdm_write!(session, &what, Topology.discard_device(request));
+    let discard = async |session: &Session| session.change(&what, Admin::discard_device, request).await;
     if run_confirmed(session, confirm, &format!("{what} ({risk})"), &id.to_string(), discard).await?.is_some() {
         eprintln!("device {id} is discarded; follow the rebuild with `pflex rebuild list`");
     }

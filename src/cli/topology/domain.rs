@@ -1,7 +1,7 @@
 //! `pflex domain`: manages protection domains. All replicas of a pool stay within one domain.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{CreateDomainRequest, DeleteRequest, Domain, EntityKind, ListRequest, RenameKind};
 
 use crate::{
@@ -67,7 +67,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, if_not_exists } => {
             let what = format!("create domain {name}");
             let request = CreateDomainRequest { request: None, name: name.clone(), if_not_exists };
-            mdm_write!(session, &what, Admin.create_domain(request))?;
+            session.change(&what, Admin::create_domain, request).await?;
             verbs::print::<Domains>(env, &session, &name).await
         }
         Verb::List { view } => verbs::list::<Domains>(env, &session, &view).await,
@@ -94,7 +94,7 @@ impl ObjectKind for Domains {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Admin.delete_domain(request)).map(drop)
+        session.change(what, Admin::delete_domain, request).await.map(drop)
     }
 }
 

@@ -2,7 +2,7 @@
 //! of the same data.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{CreateFaultSetRequest, DeleteRequest, EntityKind, FaultSetRow, ListRequest, RenameKind};
 
 use crate::{
@@ -73,7 +73,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("create fault set {name}");
             let domain = domain.unwrap_or_default();
             let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
-            mdm_write!(session, &what, Topology.create_fault_set(request))?;
+            session.change(&what, Admin::create_fault_set, request).await?;
             verbs::print::<FaultSets>(env, &session, &name).await
         }
         Verb::List { view } => verbs::list::<FaultSets>(env, &session, &view).await,
@@ -101,7 +101,7 @@ impl ObjectKind for FaultSets {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Topology.delete_fault_set(request)).map(drop)
+        session.change(what, Admin::delete_fault_set, request).await.map(drop)
     }
 }
 

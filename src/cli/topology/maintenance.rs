@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{MaintenanceReply, MaintenanceRequest, ShowDrainRequest};
 
 use crate::{
@@ -70,7 +70,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
             let mut reported = false;
             let reply = loop {
                 let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
-                match mdm_write!(session, &what, Topology.enter_maintenance(request)) {
+                match session.change(&what, Admin::enter_server_maintenance, request).await {
                     Ok(reply) => break reply,
                     // A refusal to enter maintenance may clear as replicas resync, so retry it; other errors are
                     // permanent.
@@ -93,7 +93,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
         Verb::Exit { name, wait } => {
             let what = format!("exit maintenance of server {name}");
             let request = MaintenanceRequest { request: None, sds: name.clone(), protected: false };
-            mdm_write!(session, &what, Topology.exit_maintenance(request))?;
+            session.change(&what, Admin::exit_server_maintenance, request).await?;
             while let Some(missing) = if wait { not_ready_reason(session, &what, &name).await? } else { None } {
                 if Instant::now() >= deadline {
                     let limit = format_duration(env.options.timeout.unwrap_or(WAIT_TIMEOUT));
@@ -112,7 +112,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
 async fn enter_protected(env: &CommandEnv, session: &Session, name: String, wait: bool) -> Result<String, Failure> {
     let what = format!("enter protected maintenance of server {name}");
     let request = MaintenanceRequest { request: None, sds: name.clone(), protected: true };
-    let reply = mdm_write!(session, &what, Topology.enter_maintenance(request))?;
+    let reply = session.change(&what, Admin::enter_server_maintenance, request).await?;
     warn_of_host(&name, &reply);
     let mut entered = reply.entered;
     let mut left = reply.copies_left;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{
     ApproveSdcRequest, ComponentKind, CreateSdcRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdcRow,
 };
@@ -124,19 +124,19 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { name, if_not_exists } => {
             let what = format!("add client {name}");
             let request = CreateSdcRequest { request: None, name: name.clone(), if_not_exists };
-            mdm_write!(session, &what, Admin.create_sdc(request))?;
+            session.change(&what, Admin::create_client, request).await?;
             verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Approve { name } => {
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: true };
-            mdm_write!(session, &format!("approve client {name}"), Admin.approve_sdc(request))?;
+            session.change(&format!("approve client {name}"), Admin::approve_client, request).await?;
             verbs::print::<Clients>(env, &session, &name).await
         }
         Verb::Revoke { name, wait } => {
             let started = Instant::now();
             let what = format!("revoke client {name}");
             let request = ApproveSdcRequest { request: None, name: name.clone(), approved: false };
-            let reply = mdm_write!(session, &what, Admin.approve_sdc(request))?;
+            let reply = session.change(&what, Admin::approve_client, request).await?;
             wait_for_revocation(&session, &what, ("revoked", "its IO"), started, &reply, wait).await?;
             verbs::print::<Clients>(env, &session, &name).await
         }
@@ -171,7 +171,7 @@ impl ObjectKind for Clients {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Admin.delete_sdc(request)).map(drop)
+        session.change(what, Admin::delete_client, request).await.map(drop)
     }
 }
 

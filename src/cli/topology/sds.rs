@@ -1,7 +1,7 @@
 //! `pflex sds`: manages storage servers; with `--config` and no verb, runs the server daemon.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{
     ComponentKind, ConfirmOffRequest, CreateSdsRequest, DeleteRequest, EntityKind, ListRequest, RenameKind, SdsRow,
 };
@@ -134,7 +134,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("add server {name}");
             let fault_set = fault_set.unwrap_or_default();
             let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
-            mdm_write!(session, &what, Admin.create_sds(request))?;
+            session.change(&what, Admin::create_server, request).await?;
             verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {
@@ -152,7 +152,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let servers = names.join(", ");
             let request = ConfirmOffRequest { request: None, sds: names };
             let what = format!("count {servers} as switched off");
-            let change = async |session: &Session| mdm_write!(session, &what, Recovery.confirm_off(request));
+            let change = async |session: &Session| session.change(&what, Admin::confirm_off, request).await;
             if run_confirmed(&session, confirm, &what, "off", change).await?.is_some() {
                 eprintln!("fencing no longer waits for the grace of {servers}, only up to 70 s for tokens to expire");
             }
@@ -175,8 +175,9 @@ impl ObjectKind for Servers {
     async fn records(session: &Session, what: &str, request: ListRequest) -> Result<Vec<Record>, Failure> {
         let fresh = freshness(&request);
         let domains = Names::domains(session, fresh).await?;
-        let sets = Names::fault_sets(session, fresh).await?;
         let reply = mdm_read!(session, what, fresh, Admin.list_sds(request))?;
+        // A project sees no servers, and may not list fault sets.
+        let sets = if reply.sds.is_empty() { Names::default() } else { Names::fault_sets(session, fresh).await? };
         Ok(reply.sds.iter().map(|row| record(row, &domains, &sets)).collect())
     }
 
@@ -186,7 +187,7 @@ impl ObjectKind for Servers {
     }
 
     async fn remove(session: &Session, what: &str, request: DeleteRequest) -> Result<(), Failure> {
-        mdm_write!(session, what, Admin.delete_sds(request)).map(drop)
+        session.change(what, Admin::delete_server, request).await.map(drop)
     }
 }
 

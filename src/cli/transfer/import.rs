@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::registration::is_legal_name;
 use pflex_proto::{
     id_in_place_of_name::by_id,
@@ -95,7 +95,7 @@ pub(in crate::cli) async fn run(args: Args, session: &Session) -> Result<Volume,
         }
         is_complete = true;
         let request = pb::RenameRequest { request: None, name: by_id(volume.id), new_name: name.clone() };
-        let renamed = mdm_write!(session, &format!("import volume {name}"), Admin.rename_volume(request));
+        let renamed = session.change(&format!("import volume {name}"), Admin::rename_volume, request).await;
         // Remove the "unfinished import" mark even if the rename failed: the data is complete, so the next import must
         // not delete this volume.
         let unmarked = mark(session, &volume, |it| it.import_target = Some(String::new())).await;
@@ -144,11 +144,7 @@ async fn create(
                 .remedy("leave out --pool and --key-file"));
         }
         let source = by_id(find_base(session, base).await?.id);
-        return mdm_write!(
-            session,
-            what,
-            Snapshots.clone_volume(pb::CloneVolumeRequest { request: None, source, name })
-        );
+        return session.change(what, Admin::clone_volume, pb::CloneVolumeRequest { request: None, source, name }).await;
     }
     if let Some(header) = header.filter(|header| header.encrypted && key_file.is_none()) {
         eprintln!("warning: {} was encrypted; without --key-file the new volume is not", header.snapshot.name);
@@ -156,7 +152,7 @@ async fn create(
     let pool = pool.unwrap_or_else(|| "default".to_owned());
     let wrapped_key = key_file.map(new_key).transpose()?.unwrap_or_default();
     let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
-    mdm_write!(session, what, Admin.create_volume(request))
+    session.change(what, Admin::create_volume, request).await
 }
 
 /// Finds the base snapshot of an incremental export, or its newest imported copy. A snapshot that was made writable may
@@ -188,13 +184,11 @@ pub(super) async fn resize(session: &Session, volume: &mut Volume, size_bytes: u
     let what = "resize the imported volume";
     if size_bytes < volume.size_bytes {
         let request = pb::ShrinkVolumeRequest { request: None, volume: name, size_bytes, discard_data: true };
-        *volume = mdm_write!(session, what, Snapshots.shrink(request))?;
+        *volume = session.change(what, Admin::shrink_volume, request).await?;
     } else if size_bytes > volume.size_bytes {
-        *volume = mdm_write!(
-            session,
-            what,
-            Admin.resize_volume(pb::ResizeVolumeRequest { request: None, name, size_bytes })
-        )?;
+        *volume = session
+            .change(what, Admin::grow_volume, pb::ResizeVolumeRequest { request: None, name, size_bytes })
+            .await?;
     }
     Ok(())
 }
@@ -255,7 +249,7 @@ async fn write(
 async fn take_snapshot(session: &Session, volume: &Volume, link: &ExportFile) -> Result<Volume, Failure> {
     let targets = vec![pb::SnapshotTarget { volume: by_id(volume.id), name: link.snapshot_name().to_owned() }];
     let request = pb::CreateSnapshotsRequest { targets, ..Default::default() };
-    let take = async || mdm_write!(session, &link.what, Snapshots.create(request.clone()));
+    let take = async || session.change(&link.what, Admin::create_snapshots, request.clone()).await;
     let taken = loop {
         let failure = match take().await {
             Ok(taken) => break taken,
@@ -290,7 +284,7 @@ async fn flatten(session: &Session, volume: &Volume) -> Result<(), Failure> {
     let what = "flatten the imported volume";
     let volume = by_id(volume.id);
     let request = pb::MoveVolumeRequest { volume: volume.clone(), ..Default::default() };
-    mdm_write!(session, what, Relocation.move_volume(request))?;
+    session.change(what, Admin::move_volume, request).await?;
     let request = pb::ShowMoveRequest { volume };
     let mut progress = Progress::new("flatten", Unit::Bytes);
     while let Some(moving) = mdm_read!(session, what, FRESH, Relocation.show_move(request.clone()))?.moving {

@@ -6,16 +6,15 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write, usage::WARNING_TIMEOUT};
+use pflex_admin::{mdm_read, usage::WARNING_TIMEOUT};
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{self, Volume},
 };
 
-use super::{FRESH, import::volumes_where, temporary_mapping::unmap};
+use super::{FRESH, import::volumes_where};
 use crate::{
     base::error::{Exit, Failure},
-    cli::snapshot,
     connection::{
         lists::{list_all, list_named},
         session::Session,
@@ -53,34 +52,9 @@ pub(super) async fn yield_to_earlier(session: &Session, name: &str, own: &Volume
 
 /// Deletes the temporary volume of an import or benchmark with its mappings and snapshots, unless it is already gone.
 pub(in crate::cli) async fn discard(session: &Session, id: u64) -> Result<(), Failure> {
-    let delete = async {
-        let Some(volume) = find(session, id).await? else { return Ok(()) };
-        let show = pb::ShowMoveRequest { volume: by_id(id) };
-        if mdm_read!(
-            session,
-            "check whether the temporary volume is being flattened",
-            FRESH,
-            Relocation.show_move(show)
-        )?
-        .moving
-        .is_some()
-        {
-            let request = pb::CancelMoveRequest { request: None, volume: by_id(id) };
-            mdm_write!(session, &format!("stop flattening {}", volume.name), Relocation.cancel_move(request))?;
-        }
-        for mapping in &volume.mappings {
-            unmap(session, &volume, mapping.sdc_id).await?;
-        }
-        let snapshots = snapshot::list(session, FRESH, &by_id(id), None).await?.iter().map(|it| by_id(it.id)).collect();
-        let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-        mdm_write!(session, "delete the temporary volume's snapshots", Snapshots.delete(request))?;
-        let request = pb::DeleteRequest { request: None, name: by_id(id) };
-        mdm_write!(session, &format!("delete volume {}", volume.name), Admin.delete_volume(request)).map(drop)
-    };
-    match delete.await {
-        Err(failure) if failure.exit() == Exit::NotFound && find(session, id).await?.is_none() => Ok(()),
-        deleted => deleted,
-    }
+    session
+        .run(&format!("delete the temporary volume {}", by_id(id)), async |admin| admin.discard_volume(id).await)
+        .await
 }
 
 /// The temporary volumes of unfinished imports whose final name is `name`. Fails if that name is taken.

@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::Admin;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{Access, AcquireMappingRequest, MapVolumeRequest, MappingHolder, Sdc, Volume},
 };
 
-use super::FRESH;
 use crate::{
     base::{
         error::{Exit, Failure},
@@ -36,7 +35,7 @@ pub(super) async fn while_mapped<T>(
     let what = format!("map {} to {}", volume.name, sdc.name);
     let holder = MappingHolder { volume_id: volume.id, sdc_id: sdc.id, holder: rand::random() };
     let request = AcquireMappingRequest { request: None, holder: Some(holder), access: access.into() };
-    if mdm_write!(session, &what, TemporaryMappings.acquire(request))?.acquired {
+    if session.change(&what, Admin::acquire_mapping, request).await?.acquired {
         let renewing = async {
             while !is_lost(session, holder).await {
                 tokio::time::sleep(RENEW_INTERVAL).await;
@@ -52,7 +51,7 @@ pub(super) async fn while_mapped<T>(
         let outcome =
             if outcome.is_err() && is_lost(session, holder).await { Err(mapping_lost(volume, sdc)) } else { outcome };
         let what = format!("unmap {}", volume.name);
-        if let Err(failure) = mdm_read!(session, &what, FRESH, TemporaryMappings.release(holder)) {
+        if let Err(failure) = session.run(&what, async |admin| admin.release_mapping(holder).await).await {
             eprintln!("warning: {}", failure.remedy("the mapping will expire"));
         }
         return outcome;
@@ -62,7 +61,7 @@ pub(super) async fn while_mapped<T>(
     }
     let request =
         MapVolumeRequest { volume: by_id(volume.id), sdc: by_id(sdc.id), access: access.into(), ..Default::default() };
-    mdm_write!(session, &what, Admin.map_volume(request))?;
+    session.change(&what, Admin::map_volume, request).await?;
     let outcome = signals.interrupt(work).await;
     if let Err(failure) = unmap(session, volume, sdc.id).await {
         eprintln!("warning: {failure}");
@@ -83,7 +82,8 @@ pub(super) async fn unmap(session: &Session, volume: &Volume, sdc: u32) -> Resul
 /// Renews the temporary volume mapping, and returns whether the MDM leader says that it is gone.
 async fn is_lost(session: &Session, holder: MappingHolder) -> bool {
     let session = session.with_timeout(RENEW_TIMEOUT);
-    let renewed = mdm_read!(session, "renew a temporary volume mapping", FRESH, TemporaryMappings.renew(holder));
+    let renewed =
+        session.run("renew a temporary volume mapping", async |admin| admin.renew_mapping(holder).await).await;
     renewed.is_err_and(|failure| failure.exit() == Exit::NotFound)
 }
 

@@ -2,11 +2,7 @@
 
 use std::collections::HashSet;
 
-use pflex_admin::mdm_write;
-use pflex_proto::{
-    id_in_place_of_name::by_id,
-    pb::{DeleteRequest, DeleteSnapshotsRequest},
-};
+use pflex_proto::id_in_place_of_name::by_id;
 
 use super::find;
 use crate::{
@@ -16,7 +12,7 @@ use crate::{
     },
     cli::snapshot,
     connection::session::{Freshness, Session},
-    steps::change::{dry_run, run_confirmed},
+    steps::change::run_confirmed,
     terminal::confirm::{ConfirmArgs, confirm_local},
 };
 
@@ -94,22 +90,14 @@ async fn delete_each(session: &Session, volumes: &[Deletion<'_>], args: ConfirmA
 async fn delete(session: &Session, volume: &Deletion<'_>, args: ConfirmArgs) -> Result<(), Failure> {
     let Deletion { name, ref action, ref snapshots } = *volume;
     let what = format!("delete volume {name}");
-    let request = DeleteRequest { request: None, name: name.to_owned() };
-    let delete_volume = async |session: &Session| mdm_write!(session, &what, Admin.delete_volume(request.clone()));
     let delete = async |session: &Session| {
-        // The volume goes last, so that an interrupted command can be repeated.
-        if !snapshots.is_empty() {
-            if !args.dry_run {
-                dry_run(session, delete_volume).await?;
-            }
-            let request = DeleteSnapshotsRequest { snapshots: snapshots.clone(), ..Default::default() };
-            mdm_write!(session, &what, Snapshots.delete(request))?;
-        }
-        delete_volume(session).await
+        session.leader().await?.delete_volume_with(name, snapshots.clone()).await.map_err(session.unchanged(&what))
     };
     if run_confirmed(session, args, action, name, delete).await?.is_some() {
         eprintln!("volume {name} is deleted");
-        if snapshot::list(session, Freshness::Linearizable, name, None).await.is_ok_and(|left| !left.is_empty()) {
+        if let Ok(admin) = session.leader().await
+            && admin.has_snapshots(name).await
+        {
             eprintln!("its snapshots stay and keep their space: `pflex snapshot list {name}`");
         }
     }

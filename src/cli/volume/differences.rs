@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     health::Code,
     ids::PgId,
@@ -95,7 +95,7 @@ pub(super) async fn keep(args: KeepArgs, env: &CommandEnv, session: &Session) ->
         offset_bytes: offset.unwrap_or(0),
         length_bytes: length.unwrap_or(0),
     };
-    let keep = async |session: &Session| mdm_write!(session, &what, Topology.keep_replicas(request));
+    let keep = async |session: &Session| session.change(&what, Admin::keep_replicas, request).await;
     let Some(reply) = run_confirmed(session, confirm, &action, &name, keep).await? else { return Ok(()) };
     eprintln!("keeping the replicas of {server} for {} chunks; the volume must stay unmounted meanwhile", reply.chunks);
     let deadline = Instant::now() + env.options.timeout.unwrap_or(WAIT_TIMEOUT);

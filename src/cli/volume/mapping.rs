@@ -1,10 +1,9 @@
 //! `pflex volume access-limit` and `pflex volume map`, which enforces the limit and `--exclusive`.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
-    Access, EntityKind, ListPropertiesRequest, MapVolumeIfRequest, MapVolumeRequest, MappingReply,
-    SetAccessLimitRequest,
+    Access, EntityKind, ListPropertiesRequest, MapVolumeIfRequest, MappingReply, SetAccessLimitRequest,
 };
 
 use super::{CommandEnv, Rights, find};
@@ -28,7 +27,7 @@ pub(super) async fn limit(
     let fresh = Freshness::Linearizable;
     if let Some(limit) = limit {
         let request = SetAccessLimitRequest { request: None, volume: name.clone(), read_only: limit == Rights::Ro };
-        mdm_write!(session, &what, Properties.set_access_limit(request))?;
+        session.change(&what, Admin::set_access_limit, request).await?;
     }
     let volume = find(session, fresh, "show", &name).await?;
     let request = ListPropertiesRequest { stale: false, kind: EntityKind::Volume.into(), name };
@@ -55,19 +54,5 @@ pub(super) async fn map(
         None => safety_warnings::default_access(&volume, sdc_id),
     };
     let request = MapVolumeIfRequest { access: access.into(), ..request };
-    // The older method takes a limit of 0 for the volume's or the project's.
-    let lifts_limit = [request.iops_limit, request.bandwidth_limit].contains(&Some(0));
-    if request.exclusive || lifts_limit || volume.mappings.iter().any(|mapping| mapping.sdc_id == sdc_id) {
-        return mdm_write!(session, what, Properties.map_volume_if(request));
-    }
-    // A new volume mapping has no access mode or limits to preserve, so use the RPC that every release supports.
-    let request = MapVolumeRequest {
-        request: None,
-        volume: request.volume,
-        sdc: request.sdc,
-        access: request.access,
-        iops_limit: request.iops_limit.unwrap_or(0),
-        bandwidth_limit: request.bandwidth_limit.unwrap_or(0),
-    };
-    mdm_write!(session, what, Admin.map_volume(request))
+    session.leader().await?.map(&volume, sdc_id, request).await.map_err(session.unchanged(what))
 }

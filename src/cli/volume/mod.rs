@@ -9,6 +9,7 @@ mod mapping;
 pub(super) mod moves;
 mod output_record;
 pub(super) mod protection_columns;
+mod resize;
 mod rotate_key;
 pub(super) mod space_columns;
 mod unmap;
@@ -22,14 +23,11 @@ use std::{
 
 use clap::{Subcommand, ValueEnum};
 use output_record::Lookup;
-use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::{
-    input::NewSize,
-    volume_wrapping_keys::{ClientKey, KeyError, KeyRing},
-};
+use pflex_admin::{Admin, mdm_read};
+use pflex_common::volume_wrapping_keys::{ClientKey, KeyError, KeyRing};
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateVolumeRequest, EntityKind, LimitMappingRequest, MapVolumeIfRequest, RenameRequest,
-    ResizeVolumeRequest, ShrinkVolumeRequest, TokenMode, Volume,
+    TokenMode, Volume,
 };
 
 use super::{
@@ -45,14 +43,13 @@ use super::{
 use crate::{
     base::{
         error::{Exit, Failure},
-        units::{format_size, parse_new_size, parse_rate, parse_volume_size},
+        units::{format_size, parse_rate, parse_volume_size},
     },
     connection::{
         lists::{expect_one, list_all, list_named},
         session::{Freshness, Session},
     },
     output::{Document, Value},
-    steps::change::run_confirmed,
     terminal::confirm::ConfirmArgs,
 };
 pub(crate) use output_record::warn_without_data;
@@ -134,21 +131,7 @@ pub(super) enum Verb {
     },
     /// Grow or shrink a volume online. Before shrinking it, shrink the file system on it.
     #[command(after_help = "Example:\n  pflex volume resize db --size 20GiB")]
-    Resize {
-        #[arg(add = NameKind::Volumes.candidates())]
-        name: String,
-        /// The new size, like 20GiB, or an increase, like +5G; rounded up to a multiple of 4KiB.
-        #[arg(long, value_parser = parse_new_size)]
-        size: NewSize,
-        /// Shrink even if data was written beyond the new size, and discard that data.
-        #[arg(long)]
-        discard_data: bool,
-        /// Wait until this host's device of the volume, if it has one, has the new size. Requires root.
-        #[arg(long)]
-        wait: bool,
-        #[command(flatten)]
-        confirm: ConfirmArgs,
-    },
+    Resize(resize::Args),
     /// Move a volume and its snapshots to another pool, online. This also converts between copies and erasure coding.
     #[command(after_help = "Example:\n  pflex volume move db --pool fast --wait")]
     Move(moves::MoveArgs),
@@ -227,21 +210,7 @@ pub(super) enum Verb {
     },
     /// Unmap a volume from a client. Returns once no server accepts that client's IO on it.
     #[command(after_help = "Examples:\n  pflex volume unmap db sdc1 --wait\n  pflex volume unmap db --unused")]
-    Unmap {
-        #[arg(add = NameKind::Volumes.candidates())]
-        volume: String,
-        #[arg(required_unless_present = "unused", add = NameKind::Clients.candidates())]
-        sdc: Option<String>,
-        #[command(flatten)]
-        all: unused_mappings::Args,
-        /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: a little
-        /// over a minute, or the cluster's grace if most servers are unreachable.
-        #[arg(long)]
-        wait: bool,
-        /// Do not ask for confirmation if the volume is attached or open.
-        #[arg(long)]
-        yes: bool,
-    },
+    Unmap(unmap::UnmapArgs),
     /// Delete volumes and their data. Every name must exist; if one volume cannot be deleted, the others still are.
     #[command(after_help = "Examples:\n  pflex volume delete db --yes\n  pflex volume delete test1 test2 --dry-run")]
     Delete {
@@ -311,7 +280,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 if_not_exists,
                 wrapped_key: wrapped_key.map_err(key_failure)?.unwrap_or_default(),
             };
-            let volume = mdm_write!(session, &what, Admin.create_volume(request))?;
+            let volume = session.change(&what, Admin::create_volume, request).await?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
             warnings::warn_if_overcommitted(&session, &volume).await;
@@ -321,7 +290,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let session = snapshot::with_barrier_timeout(env, &session);
             let what = format!("clone {source} as volume {name}");
             let request = CloneVolumeRequest { request: None, source: source.clone(), name };
-            let volume = mdm_write!(session, &what, Snapshots.clone_volume(request))?;
+            let volume = session.change(&what, Admin::clone_volume, request).await?;
             protection_columns::warn_if_pinned(&session, &[source]).await;
             warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
@@ -373,12 +342,10 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Rename { name, new_name } => {
             let what = format!("rename volume {name} to {new_name}");
             let request = RenameRequest { request: None, name, new_name };
-            let volume = mdm_write!(session, &what, Admin.rename_volume(request))?;
+            let volume = session.change(&what, Admin::rename_volume, request).await?;
             print(env, &session, &volume).await
         }
-        Verb::Resize { name, size, discard_data, wait, confirm: args } => {
-            resize(env, &session, name, size, (discard_data, wait), args).await
-        }
+        Verb::Resize(args) => resize::run(args, env, &session).await,
         Verb::Map { volume, sdc, access, iops, bandwidth, exclusive, wait } => {
             if access == Some(Rights::Ro) {
                 unmap::warn_if_attached_writable(&session, &volume, &sdc).await?;
@@ -410,13 +377,10 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let sdc = sdc.unwrap_or_default();
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
-            let volume = mdm_write!(session, &what, Admin.limit_mapping(request))?;
+            let volume = session.change(&what, Admin::limit_mapping, request).await?;
             print(env, &session, &volume).await
         }
-        Verb::Unmap { volume, sdc, all, wait, yes } => match sdc {
-            Some(sdc) => unmap::run(env, &session, volume, sdc, (wait, yes)).await,
-            None => unused_mappings::run(env, &session, &volume, all, wait).await,
-        },
+        Verb::Unmap(args) => unmap::run(args, env, &session).await,
         Verb::Delete { names, with_snapshots, confirm } => delete::run(&session, &names, with_snapshots, confirm).await,
         Verb::Export(args) => export::run(args, &session).await,
         Verb::Import(args) => {
@@ -427,52 +391,6 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Differences(args) => differences::list(args, env, &session).await,
         Verb::KeepReplicas(args) => differences::keep(args, env, &session).await,
     }
-}
-
-/// Grows or shrinks a volume. Shrinking needs confirmation, like a deletion.
-async fn resize(
-    env: &CommandEnv,
-    session: &Session,
-    name: String,
-    size: NewSize,
-    (discard_data, wait): (bool, bool),
-    args: ConfirmArgs,
-) -> Result<(), Failure> {
-    let current = find(session, Freshness::Linearizable, "resize", &name).await?;
-    let before = current.size_bytes;
-    let size = size.resolve(before);
-    let old = format_size(before);
-    let new = format_size(size);
-    let what = format!("resize volume {name}");
-    let wait = wait.then(|| attach::SizeWait::new(env, &what)).transpose()?;
-    let volume = if size < before {
-        let attached = attach::where_attached(session, &current).await?;
-        let attached = attached.map(|places| format!(" ({places})")).unwrap_or_default();
-        let shrink = format!("shrink volume {name}{attached} from {old} to {new}");
-        let action = match discard_data {
-            true => format!("{shrink} and discard the data beyond the new size"),
-            false => format!("{shrink} if it has no data beyond the new size"),
-        };
-        let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size, discard_data };
-        let shrink = async |session: &Session| mdm_write!(session, &what, Snapshots.shrink(request));
-        run_confirmed(&snapshot::with_barrier_timeout(env, session), args, &action, &name, shrink).await?
-    } else {
-        let action = format!("resize volume {name} from {old} to {new}");
-        let request = ResizeVolumeRequest { request: None, name: name.clone(), size_bytes: size };
-        let grow = async |session: &Session| mdm_write!(session, &what, Admin.resize_volume(request));
-        run_confirmed(session, ConfirmArgs { yes: true, ..args }, &action, &name, grow).await?
-    };
-    let Some(volume) = volume else { return Ok(()) };
-    if let Some(wait) = wait {
-        wait.run(session, &volume).await?;
-    }
-    if size > before {
-        warnings::warn_if_overcommitted(session, &volume).await;
-        if let Ok(Some(places)) = attach::where_attached(session, &volume).await {
-            eprintln!("note: it is {places}; grow its file system there with resize2fs or xfs_growfs");
-        }
-    }
-    print(env, session, &volume).await
 }
 
 /// Generates a new volume key, wrapped so that only clients with the key file can unwrap it.

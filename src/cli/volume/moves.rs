@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{
     CancelMoveRequest, ListMovesRequest, MoveVolumeRequest, ShowMoveReply, ShowMoveRequest, TreeMoveStatus,
 };
@@ -58,7 +58,7 @@ pub(super) async fn move_volume(env: &CommandEnv, session: &Session, args: MoveA
     }
     if cancel {
         let request = CancelMoveRequest { request: None, volume: name.clone() };
-        mdm_write!(session, &format!("cancel the move of volume {name}"), Relocation.cancel_move(request))?;
+        session.change(&format!("cancel the move of volume {name}"), Admin::cancel_move, request).await?;
     }
     print(env, fetch_move(session, &format!("show the move of volume {name}"), &name).await?)
 }
@@ -100,7 +100,7 @@ async fn start_move(
     let mut bar = Progress::new(if is_flatten { "flatten" } else { "move" }, Unit::Bytes);
     // Starting the move changes the volume's tree, so its usage is incomplete until the servers count again.
     let mut total = if wait && bar.is_visible() { estimate_bytes(session, &name, is_flatten).await } else { None };
-    let to_tree = mdm_write!(session, what, Relocation.move_volume(request))?.to_tree_id;
+    let to_tree = session.change(what, Admin::move_volume, request).await?.to_tree_id;
     let mut last_report = started;
     loop {
         let shown = fetch_move(session, what, &name).await?;

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::volume_wrapping_keys::{ClientKey, KeyRing};
 use pflex_mdm_core::state::limits::MAX_REWRAPPED_KEYS;
 use pflex_proto::pb::{ListClientKeysRequest, RewrapKeysRequest, RewrappedKey, Volume};
@@ -92,7 +92,7 @@ pub(super) async fn run(args: Args, env: &CommandEnv, session: &Session) -> Resu
         let request = RewrapKeysRequest { request: None, keys: batch.to_vec() };
         let unfinished =
             |failure: Failure| failure.add_remedy(Some("keep the old key until this command succeeds".to_owned()));
-        count += mdm_write!(changing, "rotate volume keys", VolumeKeys.rewrap(request)).map_err(unfinished)?.volumes;
+        count += changing.change("rotate volume keys", Admin::rewrap_keys, request).await.map_err(unfinished)?.volumes;
     }
     let after = if args.dry_run { before.clone() } else { select(session, &args, &keys).await? };
     env.print(&Document::List("encrypted volumes", after.iter().map(|volume| keys.record(volume)).collect()))?;

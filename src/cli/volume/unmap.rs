@@ -13,23 +13,37 @@ use pflex_admin::{
 };
 use pflex_proto::pb::MappingReply;
 
-use super::{CommandEnv, print};
+use super::{CommandEnv, print, unused_mappings};
 use crate::{
     base::{
         error::{Exit, Failure},
         units::format_duration,
     },
+    cli::help::name_completion::NameKind,
     connection::session::Session,
     terminal::confirm::ask_yes_no,
 };
 
-pub(super) async fn run(
-    env: &CommandEnv,
-    session: &Session,
+#[derive(clap::Args, Debug)]
+pub(crate) struct UnmapArgs {
+    #[arg(add = NameKind::Volumes.candidates())]
     volume: String,
-    sdc: String,
-    (wait, yes): (bool, bool),
-) -> Result<(), Failure> {
+    #[arg(required_unless_present = "unused", add = NameKind::Clients.candidates())]
+    sdc: Option<String>,
+    #[command(flatten)]
+    all: unused_mappings::Args,
+    /// If a server is unreachable, wait beyond --timeout until the client's last token has expired: a little
+    /// over a minute, or the cluster's grace if most servers are unreachable.
+    #[arg(long)]
+    wait: bool,
+    /// Do not ask for confirmation if the volume is attached or open.
+    #[arg(long)]
+    yes: bool,
+}
+
+pub(super) async fn run(args: UnmapArgs, env: &CommandEnv, session: &Session) -> Result<(), Failure> {
+    let UnmapArgs { volume, sdc, all, wait, yes } = args;
+    let Some(sdc) = sdc else { return unused_mappings::run(env, session, &volume, all, wait).await };
     if !yes && !confirm_if_open(session, &volume, &sdc).await? {
         return Err(Failure::new(Exit::Failed, format!("volume {volume} stays mapped to {sdc}")));
     }

@@ -1,19 +1,15 @@
 //! Warnings about risky but allowed configurations: an over-committed pool, and a volume with several writers.
 
-use pflex_admin::mdm_read;
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{ListRequest, PoolRow, Volume};
+use pflex_proto::pb::Volume;
 
-use crate::connection::session::{Freshness, Session};
+use crate::connection::session::Session;
 
-/// Prints a note if the volume's pool is over-committed. The volume already exists, so a failed lookup is ignored.
+/// Prints a note if the volume's pool is over-committed.
 pub(super) async fn warn_if_overcommitted(session: &Session, volume: &Volume) {
-    // A follower may not have the change yet.
-    let request = ListRequest { brief: true, ..ListRequest::default() };
-    let pools = mdm_read!(session, "list pools", Freshness::Linearizable, Admin.list_pools(request));
-    let Ok(reply) = pools else { return };
-    let is_volume_pool = |row: &&PoolRow| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id);
-    if let Some(words) = reply.pools.iter().find(is_volume_pool).and_then(safety_warnings::overcommitted) {
+    if let Ok(admin) = session.leader().await
+        && let Some(words) = admin.overcommit_warning(volume).await
+    {
         eprintln!("note: {words}");
     }
 }

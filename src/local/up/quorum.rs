@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use pflex_admin::members::MembershipChange;
 use pflex_proto::pb::{AddNodeRequest, ClusterMember, ClusterStatus, RemoveNodeRequest, ReplaceNodeRequest};
 
 use super::{Up, check_ports, lost_stores};
@@ -14,7 +15,7 @@ use crate::{
         layout::{Kind, Layout, Process},
         mdm_members::{Addition, Wanted, additions},
     },
-    steps::members::MembershipChange,
+    steps::members::advance,
 };
 
 /// The wait for a leader if half the stores are gone. There is one only if those MDMs were spares, or were abandoned.
@@ -75,9 +76,8 @@ impl Up {
             match self.member(members, mdm).map(|member| (member.id, member.role_label() == "learner")) {
                 // An interrupted `up` left it half added, where it would block the next addition.
                 Some((id, true)) if !self.cluster_file.is_created(mdm) => {
-                    MembershipChange::Remove(RemoveNodeRequest { id, force: false, shrink: false })
-                        .step(&self.session)
-                        .await?;
+                    let removal = MembershipChange::Remove(RemoveNodeRequest { id, force: false, shrink: false });
+                    advance(&self.session, &removal).await?;
                     members.retain(|member| member.id != id);
                     self.retire(mdm)?;
                 }
@@ -141,7 +141,7 @@ impl Up {
         loop {
             waiter.children.check(waiter.layout)?;
             // The leader refuses the MDM until it has started.
-            match change.step(&session).await {
+            match advance(&session, &change).await {
                 Ok(reply) if reply.done => {
                     eprintln!("{}", reply.step);
                     return Ok(());

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::pb::{Device, ListRequest, RemoveDeviceRequest};
 use pflex_sds::daemon::KnownDisk;
 
@@ -205,7 +205,7 @@ impl Removal {
         if let Some(device_id) = id {
             let what = format!("remove device {device_id}");
             let request = RemoveDeviceRequest { request: None, device_id };
-            if let Err(failure) = mdm_write!(self.session, &what, Topology.remove_device(request)) {
+            if let Err(failure) = self.session.change(&what, Admin::remove_device, request).await {
                 // The drain may have been cancelled at the last moment.
                 path.iter().try_for_each(|path| self.server.set_entry(path, entry.clone()))?;
                 return Err(failure);

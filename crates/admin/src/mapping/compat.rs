@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use pflex_proto::{
     id_in_place_of_name::by_id,
-    pb::{Attributes, ClusterStatusRequest, EntityKind},
+    pb::{Attributes, EntityKind},
 };
 
-use crate::{Admin, MdmError, mdm_read};
+use crate::{Admin, MdmError};
 
 const UNMAPPING: &str = "unmapping";
 /// The MDM's `REVOKED_WITHIN_MS`: no IO token is valid for longer after its revocation.
@@ -25,7 +25,7 @@ impl Admin {
 
     pub(super) async fn await_mark(&self, volume: u64) -> Result<(), MdmError> {
         let Some(mark) = self.attributes(EntityKind::Volume, volume).await?.csi_fence else { return Ok(()) };
-        let now = mdm_read!(self, Cluster.status(ClusterStatusRequest::default()))?.log_time_ms;
+        let now = self.status().await?.log_time_ms;
         let until = deadline(mark.parse().ok(), now);
         self.set_mark(volume, until.to_string()).await?;
         // A repeated call must not restart the wait for the grace.

@@ -1,22 +1,22 @@
-//! Unmapping, and fencing: the wait until a client can no longer use the access that it has lost (safety rule S20).
+//! Mappings, and fencing: the wait until a client can no longer use the access that it has lost (safety rule S20).
 //!
 //! The MDM records a pending revocation with the volume, and maps it to no other client meanwhile. So a caller that
 //! stops waiting endangers nothing, and any other can take up the wait.
 
 mod compat;
+mod grant;
 mod take_over;
 
 use std::time::Duration;
 
-use pflex_proto::{
-    grpc_error_status::{self, Reason},
-    id_in_place_of_name::by_id,
-    pb,
-};
+use pflex_proto::{grpc_error_status::Reason, id_in_place_of_name::by_id, pb};
 use tokio::sync::watch;
 
 pub use self::{compat::REVOKED_WITHIN_MS, take_over::is_sole_client};
-use crate::{Admin, MdmError, mdm_read, mdm_write};
+use crate::{
+    Admin, MdmError, mdm_read,
+    operation::{is_not_found, refusal},
+};
 
 /// Avoids a busy loop: the MDM answers at once if all pending servers are down.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -31,7 +31,7 @@ impl Admin {
     /// Removes a mapping; its revocation may still be [`pending`]. Both arguments are names or `id:N`.
     pub async fn unmap(&self, volume: &str, client: &str) -> Result<pb::MappingReply, MdmError> {
         let request = pb::UnmapVolumeRequest { request: None, volume: volume.to_owned(), sdc: client.to_owned() };
-        mdm_write!(self, Admin.unmap_volume(request))
+        write_once!(self, Admin.unmap_volume(request))
     }
 
     /// Like [`unmap`](Self::unmap), but succeeds if the mapping no longer exists.
@@ -57,7 +57,7 @@ impl Admin {
                      unmap it, or assign the client to the project",
                     by_id(client)
                 );
-                Err(MdmError::Refused(Box::new(grpc_error_status::status(Reason::NotAllowed, why))))
+                Err(refusal(Reason::NotAllowed, why))
             }
             result => unless_deleted(result.map(drop)),
         }
@@ -144,10 +144,6 @@ impl Admin {
 
 fn unless_deleted(result: Result<(), MdmError>) -> Result<(), MdmError> {
     result.or_else(|error| if is_not_found(&error) { Ok(()) } else { Err(error) })
-}
-
-fn is_not_found(error: &MdmError) -> bool {
-    error.reason() == Some(Reason::NotFound)
 }
 
 #[cfg(test)]

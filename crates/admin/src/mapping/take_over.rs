@@ -5,7 +5,7 @@ use std::time::Duration;
 use pflex_proto::{id_in_place_of_name::by_id, pb};
 
 use super::REVOKED_WITHIN_MS;
-use crate::{Admin, MdmError, mdm_write};
+use crate::{Admin, MdmError};
 
 /// Whether the volume is mapped to `client`, and no server accepts the IO of another.
 pub fn is_sole_client(volume: &pb::Volume, client: u32) -> bool {
@@ -38,7 +38,7 @@ impl Admin {
             exists: Some(own.is_some()),
             ..Default::default()
         };
-        let mapped = mdm_write!(self, Properties.map_volume_if(request))?.volume.unwrap_or_default();
+        let mapped = self.map_volume_if(request).await?.volume.unwrap_or_default();
         // The MDM holds back only a new mapping, and only for a revocation that it has recorded.
         if has_record {
             self.fence(volume.id).await?;

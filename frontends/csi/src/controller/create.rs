@@ -3,7 +3,7 @@
 //! The steps are: create or clone, move a clone to its class's pool and grow it, set the schedule and the labels. A
 //! volume without the attribute `csi_source` is unfinished.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::{display::size::format_size, volume_wrapping_keys::KeyRing};
 use pflex_proto::{
     id_in_place_of_name::by_id,
@@ -79,7 +79,7 @@ impl ValidatedRequest {
             let name = self.name.clone();
             let pool = by_id(pool.id);
             let request = pb::CreateVolumeRequest { name, pool, size_bytes, wrapped_key, ..Default::default() };
-            let volume = mdm_write!(cluster.mdm, Admin.create_volume(request)).map_err(to_status)?;
+            let volume = cluster.mdm.create_volume(request).await.map_err(to_status)?;
             return self.finish(cluster, volume).await;
         };
         let source = cluster.get(*kind, id).await?;
@@ -97,7 +97,7 @@ impl ValidatedRequest {
             pool.check_room_for(bytes)?;
         }
         let request = pb::CloneVolumeRequest { request: None, source: by_id(source.id), name: self.name.clone() };
-        let clone = mdm_write!(cluster.mdm.with_timeouts(BARRIER_TIMEOUTS), Snapshots.clone_volume(request));
+        let clone = cluster.mdm.with_timeouts(BARRIER_TIMEOUTS).clone_volume(request).await;
         self.finish(cluster, clone.map_err(to_status)?).await
     }
 
@@ -159,7 +159,7 @@ impl ValidatedRequest {
         }
         if let Some(schedule) = self.class.backup_schedule.clone() {
             let request = pb::AssignScheduleRequest { request: None, volume: by_id(volume.id), schedule };
-            mdm_write!(cluster.mdm, Snapshots.assign_schedule(request)).map_err(to_status)?;
+            cluster.mdm.assign_schedule(request).await.map_err(to_status)?;
         }
         Ok(volume)
     }

@@ -4,7 +4,6 @@
 //! `member1.NAME`, `member2.NAME` and so on. The name is what marks a member, because unlike a label it exists from the
 //! moment of the snapshot.
 
-use pflex_admin::mdm_write;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{self},
@@ -77,7 +76,7 @@ pub(super) async fn delete(
         // Deleting by group id would include a member that was made writable, and is a volume now.
         let snapshots = members.iter().map(|member| by_id(member.id)).collect();
         let request = pb::DeleteSnapshotsRequest { request: None, snapshots, group_id: 0 };
-        if if_found(mdm_write!(cluster.mdm, Snapshots.delete(request)))?.is_none() {
+        if if_found(cluster.mdm.delete_snapshots(request).await)?.is_none() {
             return Err(Status::aborted(format!("a snapshot of {KIND} {id} has just been deleted; try again")));
         }
     }

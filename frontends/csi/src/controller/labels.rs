@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use pflex_admin::mdm_write;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{Attributes, EntityKind, SetLabelsRequest},
@@ -30,6 +29,6 @@ impl Cluster {
         let kind = EntityKind::Volume.into();
         let labels = labels.into_iter().collect();
         let request = SetLabelsRequest { request: None, kind, name: by_id(volume), labels };
-        mdm_write!(self.mdm, Properties.set_labels(request)).map(drop).map_err(to_status)
+        self.mdm.set_labels(request).await.map(drop).map_err(to_status)
     }
 }

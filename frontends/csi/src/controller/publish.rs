@@ -1,6 +1,5 @@
 //! Publishing maps a volume to a node's client; unpublishing unmaps it and fences the node.
 
-use pflex_admin::mdm_write;
 use pflex_common::attach::MAX_ATTACHMENTS;
 use pflex_proto::{
     id_in_place_of_name::by_id,
@@ -57,7 +56,7 @@ pub(super) async fn publish(
             exclusive: !capability.is_multi_node(),
             exists: Some(false),
         };
-        mdm_write!(cluster.mdm, Properties.map_volume_if(request)).map_err(to_status)?;
+        cluster.mdm.map_volume_if(request).await.map_err(to_status)?;
     }
     let publish_context = [(csi::READ_ONLY_ENTRY.to_owned(), read_only.to_string())].into();
     Ok(csi::ControllerPublishVolumeResponse { publish_context })

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::mdm::CallTimeouts;
 use pflex_proto::{
     id_in_place_of_name::by_id,
@@ -101,7 +101,7 @@ pub(super) async fn list(
 /// Takes all of these snapshots at one point in time, or none.
 pub(super) async fn take(cluster: &Cluster, targets: Vec<pb::SnapshotTarget>) -> Result<Vec<pb::Volume>, Status> {
     let request = pb::CreateSnapshotsRequest { targets, plain_names: true, ..Default::default() };
-    let reply = mdm_write!(cluster.mdm.with_timeouts(BARRIER_TIMEOUTS), Snapshots.create(request));
+    let reply = cluster.mdm.with_timeouts(BARRIER_TIMEOUTS).create_snapshots(request).await;
     Ok(reply.map_err(to_status)?.snapshots)
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_proto::{
     id_in_place_of_name::by_id,
     pb::{self},
@@ -76,7 +76,7 @@ pub(super) async fn modify(
             iops_limit: limits.iops,
             bandwidth_limit: limits.bandwidth,
         };
-        if_found(mdm_write!(cluster.mdm, Admin.limit_mapping(request)))?;
+        if_found(cluster.mdm.limit_mapping(request).await)?;
     }
     Ok(csi::ControllerModifyVolumeResponse {})
 }
@@ -151,7 +151,7 @@ pub(super) async fn grow(cluster: &Cluster, volume: pb::Volume, size_bytes: u64)
         return Ok(volume);
     }
     let request = pb::ResizeVolumeRequest { request: None, name: by_id(volume.id), size_bytes };
-    mdm_write!(cluster.mdm, Admin.resize_volume(request)).map_err(to_status)
+    cluster.mdm.grow_volume(request).await.map_err(to_status)
 }
 
 /// Moves a new clone to a pool. ABORTED while it is being copied, or waits for another move.
@@ -160,7 +160,7 @@ pub(super) async fn move_to(cluster: &Cluster, clone: &pb::Volume, pool: u32) ->
         return Ok(());
     }
     let request = pb::MoveVolumeRequest { request: None, volume: by_id(clone.id), pool: by_id(pool) };
-    mdm_write!(cluster.mdm, Relocation.move_volume(request)).map_err(to_status).map_err(|status| {
+    cluster.mdm.move_volume(request).await.map_err(to_status).map_err(|status| {
         match status.code() {
             // The pool cannot take volumes.
             Code::FailedPrecondition => Status::resource_exhausted(status.message()),
@@ -180,5 +180,5 @@ pub(super) async fn move_to(cluster: &Cluster, clone: &pb::Volume, pool: u32) ->
 /// Deletes a volume or snapshot, if it still exists. The cluster refuses while it is mapped or protected.
 pub(super) async fn remove(cluster: &Cluster, volume: u64) -> Result<(), Status> {
     let request = pb::DeleteRequest { request: None, name: by_id(volume) };
-    if_found(mdm_write!(cluster.mdm, Admin.delete_volume(request))).map(drop)
+    if_found(cluster.mdm.delete_volume(request).await).map(drop)
 }

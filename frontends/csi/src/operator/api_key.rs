@@ -1,6 +1,6 @@
 //! Keeps a working API key and the cluster's CA certificates in the Secret of the CSI controller.
 
-use pflex_admin::{Admin, mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::mdm::MdmClient;
 use pflex_proto::{
     auth::bearer::Bearer,
@@ -45,12 +45,12 @@ async fn replace_key(kubernetes: &Kubernetes, mdm: &Admin, secret: &Secret) -> R
     let name = object_name(&secret.metadata.name);
     // This fails if another operator has stored a key meanwhile, which must not be deleted.
     let secret = kubernetes.change_secret(secret, &[(KEY_ENTRY.to_owned(), None)].into()).await?;
-    match mdm_write!(mdm, Users.delete_key(DeleteKeyRequest { request: None, name: name.clone() })) {
+    match mdm.delete_key(DeleteKeyRequest { request: None, name: name.clone() }).await {
         Err(error) if error.reason() != Some(Reason::NotFound) => return Err(error.into()),
         Ok(_) | Err(_) => {}
     }
     let request = CreateKeyRequest { name: name.clone(), role: UserRole::Operator.into(), ..Default::default() };
-    let key = mdm_write!(mdm, Users.create_key(request))?.key;
+    let key = mdm.create_key(request).await?.key;
     let secret = kubernetes.change_secret(&secret, &[(KEY_ENTRY.to_owned(), Some(key))].into()).await?;
     tracing::info!("stored the new API key {name} in Secret {}", secret.metadata.name);
     Ok(secret)

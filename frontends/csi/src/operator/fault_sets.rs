@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pflex_admin::{Admin, mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{ComponentKind, ListRequest, NodeDaemon, NodeRow, SetNodeFaultSetRequest},
@@ -51,7 +51,7 @@ pub(super) async fn reconcile(
     let rows = mdm_read!(mdm, Nodes.list(ListRequest::default()))?.nodes;
     for (address, fault_set) in plan(view, &labels, &rows) {
         let request = SetNodeFaultSetRequest { request: None, node: address.to_owned(), fault_set: fault_set.clone() };
-        match mdm_write!(mdm, Nodes.set_fault_set(request)) {
+        match mdm.set_node_fault_set(request).await {
             Ok(_) => tracing::info!("{address} is now in fault set {fault_set}"),
             // A pool would have too few fault sets, which must not hold up the other pods.
             Err(error) if error.reason() == Some(Reason::Precondition) => warnings.push(error.to_string()),

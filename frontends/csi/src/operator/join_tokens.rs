@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pflex_admin::{Admin, mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::display::size::format_size;
 use pflex_proto::{
     auth::join_token::JoinToken,
@@ -185,7 +185,7 @@ pub(super) async fn reconcile(
         let kind = role.kind().into();
         let valid_ms = TOKEN_LIFETIME_MS;
         let request = CreateJoinTokenRequest { kind, name, valid_ms, ..CreateJoinTokenRequest::default() };
-        match mdm_write!(mdm, Joining.create_token(request)) {
+        match mdm.create_join_token(request).await {
             Ok(reply) => {
                 changes.insert(pod.name().to_owned(), Some(format!("{}@{}", reply.token, reply.mdm.join(","))));
                 issued.push((pod, reply.id));
@@ -226,7 +226,7 @@ pub(super) async fn reconcile(
 /// Stops at the first error, because the tokens expire anyway.
 async fn delete_tokens(mdm: &Admin, ids: Vec<u64>) {
     for id in ids {
-        if let Err(error) = mdm_write!(mdm, Joining.delete_token(DeleteJoinTokenRequest { request: None, id })) {
+        if let Err(error) = mdm.delete_join_token(DeleteJoinTokenRequest { request: None, id }).await {
             return tracing::debug!("cannot delete the unused join token {id}: {error}");
         }
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use pflex_admin::{Admin, mdm_read};
+use pflex_admin::{Admin, members::MembershipChange};
 use pflex_common::{
     certificate::ProcessRole,
     net::{Dial as _, Endpoint, ExpectedPeer},
@@ -33,9 +33,8 @@ pub(super) async fn reconcile(mdm: &Admin, view: &View) -> Result<Warnings, Erro
         let is_unready = view.pod(pod_of(member)).and_then(|pod| pod.daemon()).is_some_and(|daemon| !daemon.ready);
         if is_unready && identify(mdm, member).await.is_some_and(|found| is_replaced(view, member, &found)) {
             // The leader refuses unless a majority of the remaining MDMs is reachable.
-            if mdm_read!(mdm, Cluster.remove_node(RemoveNodeRequest { id: member.id, force: false, shrink: false }))?
-                .done
-            {
+            let removal = MembershipChange::Remove(RemoveNodeRequest { id: member.id, force: false, shrink: false });
+            if mdm.change_members(&removal).await?.done {
                 tracing::warn!("removed mdm{}: pod {} lost its volume and has a new MDM", member.id, pod_of(member));
             }
             break;

@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use pflex_admin::{Admin, mdm_list, mdm_write};
+use pflex_admin::{Admin, mdm_list};
 use pflex_proto::{
     grpc_error_status::Reason,
     id_in_place_of_name::by_id,
@@ -106,7 +106,7 @@ pub(super) async fn reconcile(
             continue;
         }
         removed += 1;
-        match mdm_write!(mdm, Admin.delete_sdc(DeleteRequest { request: None, name: by_id(id) })) {
+        match mdm.delete_client(DeleteRequest { request: None, name: by_id(id) }).await {
             Ok(_) => tracing::info!("removed the client of the deleted node {node}"),
             Err(error) if matches!(error.reason(), Some(Reason::NotFound | Reason::InUse)) => {}
             Err(error) => return Err(error.into()),

@@ -1,6 +1,5 @@
 //! PowerFlex's capacity alert thresholds: a pool's own, and the System's, which are two settings of the cluster.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{self};
 
 use crate::powerflex_api::{
@@ -25,7 +24,7 @@ impl RequestContext {
         }
         let request =
             pb::SetPoolThresholdsRequest { request: None, pool: id.reference(), filling_percent, nearly_full_percent };
-        mdm_write!(self.caller, Admin.set_pool_thresholds(request))?;
+        self.caller.set_pool_thresholds(request).await?;
         Ok(())
     }
 
@@ -44,7 +43,7 @@ impl RequestContext {
         if changes.is_empty() {
             return Ok(());
         }
-        mdm_write!(self.caller, Insight.change_settings(pb::ChangeSettingsRequest { request: None, changes }))?;
+        self.caller.change_settings(pb::ChangeSettingsRequest { request: None, changes }).await?;
         Ok(())
     }
 }

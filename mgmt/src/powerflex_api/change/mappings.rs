@@ -1,7 +1,6 @@
 //! Maps and unmaps volumes. The MDM checks preconditions atomically with the change, so two requests cannot both get an
 //! exclusive mapping.
 
-use pflex_admin::mdm_write;
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     grpc_error_status::Reason,
@@ -24,7 +23,7 @@ impl RequestContext {
         let sdc = self.requested_sdc(params).await?;
         let request = self.prepare_mapping(id, volume, sdc, read_only).await?;
         let request = pb::MapVolumeIfRequest { exclusive, exists: Some(false), ..request };
-        self.with_mapping_code(mdm_write!(self.caller, Properties.map_volume_if(request))).await
+        self.with_mapping_code(self.caller.map_volume_if(request).await).await
     }
 
     pub(super) async fn set_access_mode(&self, id: Id, volume: &Value, params: &Params) -> Result<()> {
@@ -38,7 +37,7 @@ impl RequestContext {
         }
         self.caller.mark_for_old_mdms(id.number).await?;
         let request = pb::MapVolumeIfRequest { exists: Some(true), ..request };
-        self.with_mapping_code(mdm_write!(self.caller, Properties.map_volume_if(request))).await?;
+        self.with_mapping_code(self.caller.map_volume_if(request).await).await?;
         in_time(self.caller.fence(id.number)).await
     }
 
@@ -50,7 +49,7 @@ impl RequestContext {
             iops_limit: params.get::<u32>("iopsLimit")?.map(u64::from),
             bandwidth_limit: params.get::<u32>("bandwidthLimitInKbps")?.map(|kib| u64::from(kib) * 1_024),
         };
-        self.with_mapping_code(mdm_write!(self.caller, Admin.limit_mapping(request))).await
+        self.with_mapping_code(self.caller.limit_mapping(request).await).await
     }
 
     /// Unmaps a volume from one or all clients. Succeeds only once no storage server accepts IO for the removed

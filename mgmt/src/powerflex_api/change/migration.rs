@@ -1,6 +1,6 @@
 //! PowerFlex's VTree migration, implemented as a pflex volume move. `read::vtrees` reports its state.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_proto::pb::{self};
 
 use super::fixed_settings::UNCOMPRESSED;
@@ -31,7 +31,7 @@ impl RequestContext {
         }
         drop(self.warning.set(left_behind_warning(&volume, &self.volumes().await?)));
         let request = pb::MoveVolumeRequest { request: None, volume: id.reference(), pool };
-        mdm_write!(self.caller, Relocation.move_volume(request))?;
+        self.caller.move_volume(request).await?;
         // The attribute is set second, because with no move running it means that the move was aborted.
         let recorded = self
             .set_attributes(id, pb::Attributes { source_vtree_id: Some(volume.vtree_id), ..Default::default() })
@@ -59,7 +59,7 @@ impl RequestContext {
 
     async fn cancel_move(&self, id: Id) -> Result<()> {
         let request = pb::CancelMoveRequest { request: None, volume: id.reference() };
-        mdm_write!(self.caller, Relocation.cancel_move(request))?;
+        self.caller.cancel_move(request).await?;
         Ok(())
     }
 

@@ -10,7 +10,6 @@ mod topology;
 mod volumes;
 
 use axum::http::StatusCode;
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{CreateHostByPolicyRequest, CreateHostRequest, UserRole};
 use serde_json::{Value, json};
 
@@ -73,13 +72,13 @@ impl RequestContext {
         let nqn = params.require("nqn")?;
         let name = given.clone().unwrap_or_else(base64_names::provisional);
         let host = if self.has_host_policy().await? {
-            mdm_write!(self.caller, Hosts.create_by_policy(CreateHostByPolicyRequest { request: None, name, nqn }))?
+            self.caller.create_host_by_policy(CreateHostByPolicyRequest { request: None, name, nqn }).await?
         } else if self.role < UserRole::Admin {
             let why = "Creating a host requires the role admin while `pflex host policy` is off";
             return Err(Error::new(StatusCode::FORBIDDEN, why));
         } else {
             let request = CreateHostRequest { request: None, name, nqn, without_authentication: false };
-            mdm_write!(self.caller, Hosts.create(request))?
+            self.caller.create_host(request).await?
         };
         let id = Kind::Sdc.id(host.id);
         match given {

@@ -1,7 +1,6 @@
 //! PowerFlex snapshot policies, implemented as pflex snapshot schedules: both keep a number of snapshots on each
 //! retention level.
 
-use pflex_admin::{mdm_read, mdm_write};
 use pflex_proto::pb::{self};
 use serde_json::json;
 
@@ -72,7 +71,7 @@ impl RequestContext {
             snapshots.extend(volumes.iter().filter(|it| is_taken(it)).map(|it| Kind::Volume.id(it.id).reference()));
             if !snapshots.is_empty() {
                 let request = pb::DeleteSnapshotsRequest { snapshots, ..Default::default() };
-                mdm_write!(self.caller, Snapshots.delete(request))?;
+                self.caller.delete_snapshots(request).await?;
             }
         }
         self.assign(volume, None).await
@@ -80,7 +79,7 @@ impl RequestContext {
 
     async fn change_policy(&self, id: Id, change: pb::ChangeScheduleRequest) -> Result<()> {
         let request = pb::ChangeScheduleRequest { schedule: id.reference(), ..change };
-        mdm_write!(self.caller, Snapshots.change_schedule(request))?;
+        self.caller.change_schedule(request).await?;
         Ok(())
     }
 
@@ -88,15 +87,15 @@ impl RequestContext {
         let every_minutes = params.require("autoSnapshotCreationCadenceInMin")?;
         let keep = params.require("numOfRetainedSnapshotsPerLevel")?;
         let request = pb::SetScheduleRequest { schedule, every_minutes, keep, must_be_new, ..Default::default() };
-        let preview = mdm_read!(self.caller, Snapshots.preview_schedule(request.clone()))?;
-        drop(self.warning.set(deletion_warning(&preview)));
-        Ok(Kind::SnapshotPolicy.id(mdm_write!(self.caller, Snapshots.set_schedule(request))?.id))
+        let plan = self.caller.plan_schedule(request).await?;
+        drop(self.warning.set(deletion_warning(&plan.preview)));
+        Ok(Kind::SnapshotPolicy.id(self.caller.set_schedule(plan).await?.id))
     }
 
     async fn assign(&self, volume: Id, policy: Option<Id>) -> Result<()> {
         let schedule = policy.map(Id::reference).unwrap_or_default();
         let request = pb::AssignScheduleRequest { request: None, volume: volume.reference(), schedule };
-        mdm_write!(self.caller, Snapshots.assign_schedule(request))?;
+        self.caller.assign_schedule(request).await?;
         Ok(())
     }
 }

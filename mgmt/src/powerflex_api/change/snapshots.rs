@@ -2,7 +2,7 @@
 //! operation. pflex snapshots only writable volumes and restores only from read-only snapshots. So a snapshot of a
 //! read-only snapshot is made as a clone, and a restore from a writable volume uses a temporary snapshot.
 
-use pflex_admin::mdm_write;
+use pflex_admin::snapshot::{Attached, MayRestore};
 use pflex_common::mdm::MdmError;
 use pflex_proto::{
     grpc_error_status::Reason,
@@ -57,27 +57,26 @@ impl RequestContext {
         let snapshots = secure_copy::references(&self.volumes().await?, |volume| volume.taken_by == group_id);
         let copies = snapshots.len() as u64;
         let request = pb::DeleteSnapshotsRequest { request: None, snapshots, group_id };
-        let deleted = mdm_write!(self.caller, Snapshots.delete(request))?.deleted;
+        let deleted = self.caller.delete_snapshots(request).await?.deleted;
         Ok(json!({ "numberOfVolumes": deleted.saturating_sub(copies) }))
     }
 
     pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
         let source = params.id("srcVolumeId", Kind::Volume)?;
         let volume = self.volume(id).await?;
-        // Even a read-only device keeps serving its host's cached data.
-        if let Some(places) = self.caller.where_attached(&volume).await? {
-            return Err(Error::refused(format!(
+        let permission = self.caller.check_restore(&id.reference()).await?.map_err(|Attached(places)| {
+            Error::refused(format!(
                 "The volume is {places}, where cached data would not match the new content. Unmount it there, then \
                  detach or unmap it"
-            )));
-        }
+            ))
+        })?;
         self.release_secure_copy(&volume).await?;
         if self.volume(source).await?.frozen {
-            return self.restore(id, source).await;
+            return self.restore(&permission, id, source).await;
         }
         let (taken, _) = self.take_snapshots(vec![(source, base64_names::provisional())], true, 0).await?;
         let temporary = *taken.first().ok_or_else(|| Error::refused("The MDM returned no snapshot"))?;
-        let restored = self.restore(id, temporary).await;
+        let restored = self.restore(&permission, id, temporary).await;
         restored.and(self.remove(temporary).await)
     }
 
@@ -96,14 +95,14 @@ impl RequestContext {
         if for_ms != 0 {
             let snapshot = Kind::Volume.id(protected.id).reference();
             let request = pb::ProtectSnapshotRequest { request: None, snapshot, for_ms };
-            mdm_write!(self.caller, Snapshots.protect(request))?;
+            self.caller.protect_snapshot(request).await?;
         }
         Ok(())
     }
 
     pub(super) async fn make_writable(&self, id: Id) -> Result<()> {
         let request = pb::MakeWritableRequest { request: None, snapshot: id.reference() };
-        mdm_write!(self.caller, Snapshots.make_writable(request))?;
+        self.caller.make_writable(request).await?;
         Ok(())
     }
 
@@ -124,14 +123,13 @@ impl RequestContext {
             protect_for_ms,
             plain_names: true,
         };
-        let reply = mdm_write!(self.caller, Snapshots.create(request)).map_err(with_snapshot_code)?;
+        let reply = self.caller.create_snapshots(request).await.map_err(with_snapshot_code)?;
         Ok((reply.snapshots.iter().map(|it| Kind::Volume.id(it.id)).collect(), Kind::SnapshotGroup.id(reply.group_id)))
     }
 
     async fn clone_as_snapshot(&self, source: Id, name: String, read_only: bool) -> Result<Id> {
         let request = pb::CloneVolumeRequest { request: None, source: source.reference(), name };
-        let id =
-            Kind::Volume.id(mdm_write!(self.caller, Snapshots.clone_volume(request)).map_err(with_snapshot_code)?.id);
+        let id = Kind::Volume.id(self.caller.clone_volume(request).await.map_err(with_snapshot_code)?.id);
         let rest = async {
             self.set_attributes(id, pb::Attributes { ancestor_id: Some(source.number), ..Default::default() }).await?;
             if read_only { self.limit_access(id, true).await } else { Ok(()) }
@@ -141,12 +139,12 @@ impl RequestContext {
 
     /// Restores a volume from a snapshot. Then removes the safety snapshot that pflex takes of the old content, because
     /// a PowerFlex client does not know of it and would never delete it.
-    async fn restore(&self, id: Id, snapshot: Id) -> Result<()> {
+    async fn restore(&self, permission: &MayRestore, id: Id, snapshot: Id) -> Result<()> {
         let volume = id.reference();
         let snapshot = snapshot.reference();
         let request = pb::RestoreVolumeRequest { snapshot, volume, while_mapped: true, ..Default::default() };
-        match mdm_write!(self.caller, Snapshots.restore(request))?.safety_snapshot {
-            Some(safety) => self.remove(Kind::Volume.id(safety.id)).await.or_else(Error::ignore_missing_volume),
+        match self.caller.restore_volume(permission, request).await?.safety_snapshot {
+            Some(safety) => Ok(self.caller.drop_safety_snapshot(&safety).await?),
             None => Ok(()),
         }
     }

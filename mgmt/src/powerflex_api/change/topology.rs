@@ -3,7 +3,6 @@
 
 use std::net::IpAddr;
 
-use pflex_admin::{mdm_read, mdm_write};
 use pflex_common::registration::quoted;
 use pflex_proto::pb::{self, RenameKind};
 use serde_json::{Value, json};
@@ -20,7 +19,7 @@ const MEDIA_TYPES: &[&str] = &["HDD", "SSD", "Transitional"];
 impl RequestContext {
     pub(super) async fn create_domain(&self, name: String) -> Result<Id> {
         let request = pb::CreateDomainRequest { name, ..Default::default() };
-        Ok(Kind::ProtectionDomain.id(mdm_write!(self.caller, Admin.create_domain(request))?.id))
+        Ok(Kind::ProtectionDomain.id(self.caller.create_domain(request).await?.id))
     }
 
     pub(super) async fn create_pool(&self, name: String, params: &Params) -> Result<Id> {
@@ -35,12 +34,12 @@ impl RequestContext {
             ));
         }
         let request = pb::CreatePoolRequest { name, domain: domain(params)?, copies: 2, ..Default::default() };
-        let id = Kind::StoragePool.id(mdm_write!(self.caller, Admin.create_pool(request))?.id);
+        let id = Kind::StoragePool.id(self.caller.create_pool(request).await?.id);
         let rest = async {
             if spare_percent.is_some() || paused.is_some() {
                 let request =
                     pb::SetRebuildPolicyRequest { pool: id.reference(), spare_percent, paused, ..Default::default() };
-                mdm_write!(self.caller, Work.set_rebuild_policy(request))?;
+                self.caller.set_rebuild_policy(request).await?;
             }
             self.set_labels(id, &[(label::MEDIA_TYPE_LABEL, media)]).await
         };
@@ -49,7 +48,7 @@ impl RequestContext {
 
     pub(super) async fn create_fault_set(&self, name: String, params: &Params) -> Result<Id> {
         let request = pb::CreateFaultSetRequest { name, domain: domain(params)?, ..Default::default() };
-        Ok(Kind::FaultSet.id(mdm_write!(self.caller, Topology.create_fault_set(request))?.id))
+        Ok(Kind::FaultSet.id(self.caller.create_fault_set(request).await?.id))
     }
 
     /// Adds a storage server to the cluster. The addresses in the request are shown until its process registers its
@@ -69,7 +68,7 @@ impl RequestContext {
             self.object(set).await?;
             request.fault_set = set.reference();
         }
-        let id = Kind::Sds.id(mdm_write!(self.caller, Admin.create_sds(request))?.id);
+        let id = Kind::Sds.id(self.caller.create_server(request).await?.id);
         let labelled =
             self.set_labels(id, &[(label::IPS_LABEL, ips.as_deref()), (label::PORT_LABEL, port.as_deref())]).await;
         self.roll_back_on_error(id, labelled).await
@@ -100,7 +99,7 @@ impl RequestContext {
             pool: pool.reference(),
             if_not_exists: true,
         };
-        mdm_write!(self.caller, Topology.assign_device(request))?;
+        self.caller.assign_device(request).await?;
         self.set_labels(id, &[(label::NAME_LABEL, name.as_deref()), (label::MEDIA_TYPE_LABEL, media)]).await?;
         Ok(id)
     }
@@ -132,7 +131,7 @@ impl RequestContext {
             "setSparePercentage" => request.spare_percent = Some(params.require("sparePercentage")?),
             _parallelism => request.concurrency = Some(params.require("limit")?),
         }
-        mdm_write!(self.caller, Work.set_rebuild_policy(request))?;
+        self.caller.set_rebuild_policy(request).await?;
         Ok(())
     }
 
@@ -147,13 +146,12 @@ impl RequestContext {
             self.rename(id, name).await?;
         }
         let request = pb::ApproveSdcRequest { request: None, name: id.reference(), approved: true };
-        mdm_write!(self.caller, Admin.approve_sdc(request))?;
+        self.caller.approve_client(request).await?;
         Ok(json!({ "id": id }))
     }
 
     pub(super) async fn transfer_leader(&self, params: &Params) -> Result<()> {
-        let request = pb::TransferLeaderRequest { to: params.id("id", Kind::Mdm)?.number };
-        mdm_read!(self.caller, Cluster.transfer_leader(request))?;
+        self.caller.transfer_leader(params.id("id", Kind::Mdm)?.number).await?;
         Ok(())
     }
 
@@ -168,7 +166,7 @@ impl RequestContext {
             Kind::Sdc => RenameKind::Sdc,
             Kind::Volume => {
                 let request = pb::RenameRequest { request: None, name, new_name };
-                return mdm_write!(self.caller, Admin.rename_volume(request)).map(drop).map_err(taken);
+                return self.caller.rename_volume(request).await.map(drop).map_err(taken);
             }
             Kind::System
             | Kind::Device
@@ -181,26 +179,26 @@ impl RequestContext {
             }
         };
         let request = pb::RenameObjectRequest { request: None, kind: kind.into(), name, new_name };
-        mdm_write!(self.caller, Topology.rename(request)).map(drop).map_err(taken)
+        self.caller.rename(request).await.map(drop).map_err(taken)
     }
 
     pub(super) async fn remove(&self, id: Id) -> Result<()> {
         let request = pb::DeleteRequest { request: None, name: id.reference() };
         Ok(match id.kind {
-            Kind::ProtectionDomain => mdm_write!(self.caller, Admin.delete_domain(request)).map(drop),
-            Kind::StoragePool => mdm_write!(self.caller, Admin.delete_pool(request)).map(drop),
-            Kind::FaultSet => mdm_write!(self.caller, Topology.delete_fault_set(request)).map(drop),
-            Kind::Sds => mdm_write!(self.caller, Admin.delete_sds(request)).map(drop),
-            Kind::Sdc => mdm_write!(self.caller, Admin.delete_sdc(request)).map(drop),
-            Kind::Volume => mdm_write!(self.caller, Admin.delete_volume(request)).map(drop),
+            Kind::ProtectionDomain => self.caller.delete_domain(request).await.map(drop),
+            Kind::StoragePool => self.caller.delete_pool(request).await.map(drop),
+            Kind::FaultSet => self.caller.delete_fault_set(request).await.map(drop),
+            Kind::Sds => self.caller.delete_server(request).await.map(drop),
+            Kind::Sdc => self.caller.delete_client(request).await.map(drop),
+            Kind::Volume => self.caller.delete_volume(request).await.map(drop),
             Kind::Device => {
                 let device_id = id.number.try_into().map_err(|_| Error::not_found(id.kind))?;
                 let request = pb::RemoveDeviceRequest { request: None, device_id };
-                mdm_write!(self.caller, Topology.remove_device(request)).map(drop)
+                self.caller.remove_device(request).await.map(drop)
             }
             Kind::SnapshotPolicy => {
                 let request = pb::DeleteScheduleRequest { request: None, schedule: id.reference() };
-                mdm_write!(self.caller, Snapshots.delete_schedule(request)).map(drop)
+                self.caller.delete_schedule(request).await.map(drop)
             }
             Kind::System | Kind::VTree | Kind::SnapshotGroup | Kind::Mdm | Kind::Sdt => {
                 return Err(Error::unsupported(format_args!("removing a {}", id.kind)));

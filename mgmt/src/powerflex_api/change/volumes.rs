@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{self};
 
 use crate::{
@@ -28,7 +27,7 @@ impl RequestContext {
         };
         let pool = params.id("storagePoolId", Kind::StoragePool)?.reference();
         let request = pb::CreateVolumeRequest { name, pool, size_bytes, ..Default::default() };
-        Ok(Kind::Volume.id(mdm_write!(self.caller, Admin.create_volume(request))?.id))
+        Ok(Kind::Volume.id(self.caller.create_volume(request).await?.id))
     }
 
     pub(super) async fn resize(&self, id: Id, params: &Params) -> Result<()> {
@@ -41,7 +40,7 @@ impl RequestContext {
             self.make_writable(id).await?;
         }
         let request = pb::ResizeVolumeRequest { request: None, name: id.reference(), size_bytes };
-        mdm_write!(self.caller, Admin.resize_volume(request))?;
+        self.caller.grow_volume(request).await?;
         Ok(())
     }
 
@@ -62,7 +61,7 @@ impl RequestContext {
 
     pub(super) async fn limit_access(&self, id: Id, read_only: bool) -> Result<()> {
         let request = pb::SetAccessLimitRequest { request: None, volume: id.reference(), read_only };
-        mdm_write!(self.caller, Properties.set_access_limit(request))?;
+        self.caller.set_access_limit(request).await?;
         Ok(())
     }
 

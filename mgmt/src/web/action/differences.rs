@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::input::parse_size;
 use pflex_proto::{
     health::Code,
@@ -56,7 +56,7 @@ async fn keep(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError
         length_bytes: length.unwrap_or(0),
     };
     params.confirm(&volume)?;
-    let chunks = mdm_write!(caller, Topology.keep_replicas(request))?.chunks;
+    let chunks = caller.keep_replicas(request).await?.chunks;
     Ok(Done::new(format!(
         "The replicas of {sds} now overwrite the others for {chunks} chunks. Keep {volume} unmounted until its finding \
          has ended."

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{EntityKind, SetLabelsRequest};
 use tonic::Code;
 
@@ -111,7 +110,7 @@ pub(super) async fn write(caller: &Caller, kind: EntityKind, name: &str, changes
     if !changes.is_empty() {
         let labels = changes.into_iter().collect();
         let request = SetLabelsRequest { request: None, kind: kind.into(), name: name.to_owned(), labels };
-        mdm_write!(caller, Properties.set_labels(request))?;
+        caller.set_labels(request).await?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Actions that map volumes to clients and change those mappings. Omitted properties keep their values.
 
-use pflex_admin::{mdm_read, mdm_write, usage::Revoked};
+use pflex_admin::{mdm_read, usage::Revoked};
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     Access, LimitMappingRequest, ListRequest, MapVolumeIfRequest, Mapping, MappingReply, Sdc, Volume,
@@ -92,10 +92,10 @@ async fn mapped_clients(subject: &Subject<'_>, with_limits: bool) -> Result<Pref
 }
 
 async fn map(call: Call<'_>) -> Result<Done, ActionError> {
-    let (request, ..) = request(call).await?;
+    let (request, found, sdc_id) = request(call).await?;
     let volume = request.volume.clone();
     let sdc = request.sdc.clone();
-    let reply = mdm_write!(call.caller, Properties.map_volume_if(request))?;
+    let reply = call.caller.map(&found, sdc_id, request).await?;
     let writers = find_volume(call.caller, &volume).await.ok().as_ref().and_then(safety_warnings::several_writers);
     Ok(Done::new(format!("Volume {volume} is mapped to {sdc}.{}", pending_revocation_note(&reply))).warning(writers))
 }
@@ -119,7 +119,7 @@ async fn limit(Call { caller, params, .. }: Call<'_>, has_client: bool) -> Resul
     let on = if has_client { format!(" on {sdc}") } else { String::new() };
     let done = Done::new(format!("The limits of volume {volume}{on} were applied."));
     let request = LimitMappingRequest { request: None, volume, sdc, iops_limit, bandwidth_limit };
-    mdm_write!(caller, Admin.limit_mapping(request))?;
+    caller.limit_mapping(request).await?;
     Ok(done)
 }
 

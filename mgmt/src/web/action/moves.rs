@@ -1,6 +1,5 @@
 //! Actions that move a volume to another pool or flatten it. The servers copy the data in the background.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{CancelMoveRequest, MoveVolumeRequest};
 use tonic::Code;
 
@@ -80,7 +79,9 @@ async fn flatten(call: Call<'_>) -> Result<Done, ActionError> {
 async fn begin(call: Call<'_>, volume: &str, pool: &str) -> Result<bool, ActionError> {
     let tree_id = find_volume(call.caller, volume).await?.vtree_id;
     let request = MoveVolumeRequest { request: None, volume: volume.to_owned(), pool: pool.to_owned() };
-    let reply = mdm_write!(with_barrier_timeout(call.caller), Relocation.move_volume(request))
+    let reply = with_barrier_timeout(call.caller)
+        .move_volume(request)
+        .await
         .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "pool"))?;
     Ok(reply.to_tree_id != tree_id)
 }
@@ -89,6 +90,6 @@ async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let volume = params.text("volume")?;
     let done = Done::new(format!("The move of volume {volume} was cancelled."));
     let request = CancelMoveRequest { request: None, volume };
-    mdm_write!(caller, Relocation.cancel_move(request))?;
+    caller.cancel_move(request).await?;
     Ok(done)
 }

@@ -1,6 +1,6 @@
 //! The actions of NVMe hosts and gateways. Those of clients map volumes to a host, rename it and remove it.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::display::safety_warnings;
 use pflex_proto::{
     network::Network,
@@ -100,7 +100,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let identifiers = identifiers.unwrap_or_default().into();
     let request =
         CreateHostWithOptionsRequest { request: None, name, nqn, without_authentication, identifiers, networks };
-    let host = mdm_write!(caller, Hosts.create_with_options(request))?;
+    let host = caller.create_host_with_options(request).await?;
     Ok(Done::new(format!("Host {} was added. Map volumes to it, and run its connect command there.", host.name)))
 }
 
@@ -108,7 +108,7 @@ async fn set_networks(Call { caller, params, .. }: Call<'_>) -> Result<Done, Act
     let name = params.text("host")?;
     let networks = networks_or_any(params, "networks")?;
     let request = SetHostNetworksRequest { request: None, name, networks };
-    let host = mdm_write!(caller, Hosts.set_networks(request))?;
+    let host = caller.set_host_networks(request).await?;
     Ok(Done::new(match host.networks.is_empty() {
         true => format!("Host {} connects from any network.", host.name),
         false => format!("Host {} connects only from {}.", host.name, host.networks.join(", ")),
@@ -122,7 +122,7 @@ async fn present_policy(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 
 async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let networks = params.optional("networks", networks)?.unwrap_or_default();
-    let policy = mdm_write!(caller, Hosts.set_policy(SetHostPolicyRequest { request: None, networks }))?;
+    let policy = caller.set_host_policy(SetHostPolicyRequest { request: None, networks }).await?;
     let done = Done::new(match policy.networks.is_empty() {
         true => "The host policy is off.".to_owned(),
         false => format!("New hosts of the PowerFlex API connect from {}.", policy.networks.join(", ")),
@@ -150,7 +150,7 @@ async fn set_authentication(Call { caller, params, .. }: Call<'_>) -> Result<Don
     let name = params.text("host")?;
     let required = !params.flag("no_authentication")?;
     let request = SetHostAuthenticationRequest { request: None, name, required };
-    let host = mdm_write!(caller, Hosts.set_authentication(request))?;
+    let host = caller.set_host_authentication(request).await?;
     let warning = required.then(|| format!(" Warning: {}.", safety_warnings::new_host_secrets(&host.name)));
     Ok(Done::new(format!("Host {} has a new connect command.{}", host.name, warning.unwrap_or_default())))
 }
@@ -168,14 +168,15 @@ async fn enable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         address: params.optional("address", ActionParams::text)?.unwrap_or_default(),
         discovery_port: params.optional("discovery_port", ActionParams::number)?.unwrap_or_default(),
     };
-    let gateway = mdm_write!(caller, Hosts.enable_gateway(request))?;
+    let gateway = caller.enable_gateway(request).await?;
     Ok(Done::new(format!("Client {} is a gateway at {}.", gateway.client, gateway.address)))
 }
 
 async fn disable_gateway(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let client = params.text("client")?;
     params.confirm(&client)?;
-    let done = Done::new(format!("Client {client} is no longer a gateway."));
-    mdm_write!(caller, Hosts.disable_gateway(DisableGatewayRequest { request: None, client }))?;
+    let warnings = caller.lost_paths(&client).await.unwrap_or_default();
+    let done = Done { warnings, ..Done::new(format!("Client {client} is no longer a gateway.")) };
+    caller.disable_gateway(DisableGatewayRequest { request: None, client }).await?;
     Ok(done)
 }

@@ -1,11 +1,11 @@
 //! Day-to-day actions on pools, servers, devices, clients, the MDM leader and alerts.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{mdm_read, recovery::Losses};
 use pflex_proto::health::Code;
 use pflex_proto::pb::{
-    AcknowledgeLossRequest, ApproveSdcRequest, ClusterStatusRequest, ConfirmOffRequest, ConvertDeviceRequest,
-    DrainRequest, ListRequest, MaintenanceRequest, MetadataLocation, PoolRow, RebalanceRequest, SdsRow,
-    SetRebuildPolicyRequest, StartScrubRequest, TransferLeaderRequest, UserRole,
+    ApproveSdcRequest, ClusterStatusRequest, ConfirmOffRequest, ConvertDeviceRequest, DrainRequest, ListRequest,
+    MaintenanceRequest, MetadataLocation, PoolRow, RebalanceRequest, SdsRow, SetRebuildPolicyRequest,
+    StartScrubRequest, UserRole,
 };
 
 use super::{
@@ -211,7 +211,7 @@ fn successors(subject: &Subject<'_>) -> Prefill {
 
 async fn rebalance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = RebalanceRequest { pool: params.text("pool")?, ..Default::default() };
-    Ok(match mdm_write!(caller, Topology.rebalance(request))?.moves {
+    Ok(match caller.rebalance(request).await?.moves {
         0 => Done::new("The pool is already balanced."),
         moves => Done::new(format!("Rebalance started: {moves} replicas will move.")),
     })
@@ -219,14 +219,14 @@ async fn rebalance(Call { caller, params, .. }: Call<'_>) -> Result<Done, Action
 
 async fn scrub(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
-    mdm_write!(caller, Topology.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() }))?;
+    caller.start_scrub(StartScrubRequest { pool: pool.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("A scrub of pool {pool} was started.")))
 }
 
 async fn pause_rebuilds(Call { caller, params, .. }: Call<'_>, paused: bool) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
     let request = SetRebuildPolicyRequest { pool: pool.clone(), paused: Some(paused), ..Default::default() };
-    mdm_write!(caller, Work.set_rebuild_policy(request))?;
+    caller.set_rebuild_policy(request).await?;
     Ok(Done::new(format!("Rebuilds of pool {pool} {}.", if paused { "are paused" } else { "were resumed" })))
 }
 
@@ -234,7 +234,7 @@ async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done
     let sds = params.text("server")?;
     let protected = params.choice("protected", "yes", "no")?;
     let request = MaintenanceRequest { sds: sds.clone(), protected, ..Default::default() };
-    let reply = mdm_write!(caller, Topology.enter_maintenance(request))?;
+    let reply = caller.enter_server_maintenance(request).await?;
     let mut text = match reply.entered {
         true => format!("Server {sds} is in maintenance and may be stopped."),
         false => format!("Server {sds} is entering maintenance: {} replicas must move first.", reply.copies_left),
@@ -247,7 +247,7 @@ async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done
 
 async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let sds = params.text("server")?;
-    mdm_write!(caller, Topology.exit_maintenance(MaintenanceRequest { sds: sds.clone(), ..Default::default() }))?;
+    caller.exit_server_maintenance(MaintenanceRequest { sds: sds.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("Server {sds} has left maintenance.")))
 }
 
@@ -257,7 +257,7 @@ async fn drain_server(call: Call<'_>, cancel: bool) -> Result<Done, ActionError>
 
 async fn confirm_off(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("server")?;
-    mdm_write!(caller, Recovery.confirm_off(ConfirmOffRequest { request: None, sds: vec![name.clone()] }))?;
+    caller.confirm_off(ConfirmOffRequest { request: None, sds: vec![name.clone()] }).await?;
     Ok(Done::new(format!("Server {name} counts as switched off until it sends a heartbeat.")))
 }
 
@@ -266,7 +266,7 @@ async fn drain_device(call: Call<'_>, cancel: bool) -> Result<Done, ActionError>
 }
 
 async fn drain(call: Call<'_>, request: DrainRequest) -> Result<Done, ActionError> {
-    let reply = mdm_write!(call.caller, Topology.drain(request))?;
+    let reply = call.caller.drain(request).await?;
     let waits =
         if reply.waits_for.is_empty() { String::new() } else { format!(" Waiting: {}.", reply.waits_for.join(", ")) };
     Ok(match reply.draining {
@@ -279,7 +279,7 @@ async fn convert_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
     let device_id = params.number("device")?;
     // The MDM's reply does not say whether there was anything to convert.
     let before = mdm_read!(caller, Admin.list_sds(ListRequest::default()))?.sds;
-    mdm_write!(caller, Topology.convert_device(ConvertDeviceRequest { request: None, device_id }))?;
+    caller.convert_device(ConvertDeviceRequest { request: None, device_id }).await?;
     Ok(Done::new(conversion_message(&before, device_id)))
 }
 
@@ -294,30 +294,23 @@ fn conversion_message(before: &[SdsRow], id: u32) -> String {
 async fn approve(Call { caller, params, .. }: Call<'_>, approved: bool) -> Result<Done, ActionError> {
     let name = params.text("client")?;
     let request = ApproveSdcRequest { name: name.clone(), approved, ..Default::default() };
-    let reply = mdm_write!(caller, Admin.approve_sdc(request))?;
+    let reply = caller.approve_client(request).await?;
     let message = format!("Client {name} is {}approved.", if approved { "" } else { "no longer " });
     Ok(Done::new(message + &pending_revocation_note(&reply)))
 }
 
 async fn transfer(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let to = params.mdm_id("to")?;
-    // A transfer to the leader itself can leave the MDM unable to accept writes until it restarts.
-    if to != 0 && mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?.leader == to {
-        return Ok(Done::new(format!("MDM {to} is already the leader.")));
-    }
-    let reply = mdm_read!(caller, Cluster.transfer_leader(TransferLeaderRequest { to }))?;
-    Ok(Done::new(format!("MDM {} is now the leader.", reply.leader)))
+    let transfer = caller.transfer_leader(to).await?;
+    let when = if transfer.was_leader { "already" } else { "now" };
+    Ok(Done::new(format!("MDM {} is {when} the leader.", transfer.leader)))
 }
 
 async fn acknowledge_loss(Call { caller, .. }: Call<'_>) -> Result<Done, ActionError> {
     let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
-    let losses = status.reasons.iter().filter(|reason| reason.known_code() == Some(Code::DataLost));
-    let causes: Vec<_> = losses.map(|reason| reason.cause.as_str()).collect();
-    if causes.is_empty() {
-        return Ok(Done::new("No data loss is reported."));
-    }
-    mdm_write!(caller, Cluster.acknowledge_loss(AcknowledgeLossRequest { request: None, revision: status.revision }))?;
-    Ok(Done::new(format!("Acknowledged: {}.", causes.join("; "))))
+    let Some(losses) = Losses::of(&status) else { return Ok(Done::new("No data loss is reported.")) };
+    caller.acknowledge_losses(&losses).await?;
+    Ok(Done::new(format!("Acknowledged: {}.", losses.causes.join("; "))))
 }
 
 async fn acknowledge(call: Call<'_>) -> Result<Done, ActionError> {

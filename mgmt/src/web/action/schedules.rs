@@ -1,6 +1,6 @@
 //! Actions on snapshot schedules.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::display::names::natural_order;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteScheduleRequest, ListRequest, Schedule,
@@ -122,17 +122,15 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     for field in ["every", "keep"] {
         params.text(field)?;
     }
-    let request = SetScheduleRequest { must_be_new: true, ..request(&name, Schedule::default(), params)? };
-    // An MDM that would ignore the calendar has no preview, and so fails here.
-    preview(caller, &request).await?;
-    mdm_write!(caller, Snapshots.set_schedule(request))?;
+    caller.create_schedule(request(&name, Schedule::default(), params)?).await?;
     Ok(Done::new(format!("Schedule {name} was created. Add volumes on its page.")).object(name))
 }
 
 async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("schedule")?;
     let request = request(&name, find_schedule(caller, &name).await?, params)?;
-    let SchedulePreview { deleted_snapshots: names, deleted_count: count } = preview(caller, &request).await?;
+    let plan = caller.plan_schedule(request).await?;
+    let SchedulePreview { deleted_snapshots: ref names, deleted_count: count } = plan.preview;
     if count > 0 && params.raw("again").trim() != name {
         let more = if count > names.len() as u64 { " and more" } else { "" };
         let why = format!(
@@ -142,7 +140,7 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
         let error = ActionError::Precondition(format!("{why} (`again`)"));
         return Err(error.advise("again", why));
     }
-    mdm_write!(caller, Snapshots.set_schedule(request))?;
+    caller.set_schedule(plan).await?;
     Ok(Done::new(match count {
         0 => format!("Schedule {name} was changed."),
         _ => format!("Schedule {name} was changed. {count} snapshots will be deleted after its next run."),
@@ -154,8 +152,7 @@ async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let volume = params.text("volume")?;
     let done = Done::new(format!("Volume {volume} is on schedule {schedule}."));
     let request = AssignScheduleRequest { request: None, volume, schedule };
-    mdm_write!(caller, Snapshots.assign_schedule(request))
-        .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "volume"))?;
+    caller.assign_schedule(request).await.map_err(|error| ActionError::from(error).at_if(Code::NotFound, "volume"))?;
     Ok(done)
 }
 
@@ -166,7 +163,7 @@ async fn unassign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionE
         return Err(ActionError::InvalidValue(format!("volume {volume} is not on schedule {name}")).at("volume"));
     }
     let done = Done::new(format!("Volume {volume} was removed from the schedule. Its snapshots are kept."));
-    mdm_write!(caller, Snapshots.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }))?;
+    caller.assign_schedule(AssignScheduleRequest { volume, ..Default::default() }).await?;
     Ok(done)
 }
 
@@ -192,24 +189,20 @@ async fn secure(call: Call<'_>) -> Result<Done, ActionError> {
 /// Applies a change to the action's schedule, and returns the schedule's name afterwards.
 async fn apply(call: Call<'_>, change: ChangeScheduleRequest) -> Result<String, ActionError> {
     let request = ChangeScheduleRequest { schedule: call.params.text("schedule")?, ..change };
-    Ok(mdm_write!(call.caller, Snapshots.change_schedule(request))?.name)
+    Ok(call.caller.change_schedule(request).await?.name)
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let schedule = params.text("schedule")?;
     params.confirm(&schedule)?;
     let done = Done::new(format!("Schedule {schedule} was deleted. Its snapshots are kept."));
-    mdm_write!(caller, Snapshots.delete_schedule(DeleteScheduleRequest { request: None, schedule }))?;
+    caller.delete_schedule(DeleteScheduleRequest { request: None, schedule }).await?;
     Ok(done)
 }
 
 pub(super) async fn find_schedule(caller: &Caller, name: &str) -> Result<Schedule, ActionError> {
     let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     Ok(mdm_read!(caller, Snapshots.list_schedules(request))?.schedules.pop().unwrap_or_default())
-}
-
-async fn preview(caller: &Caller, request: &SetScheduleRequest) -> Result<SchedulePreview, ActionError> {
-    Ok(mdm_read!(caller, Snapshots.preview_schedule(request.clone()))?)
 }
 
 /// Builds the MDM request for a snapshot schedule: the settings of `old`, overridden by the non-empty form fields.

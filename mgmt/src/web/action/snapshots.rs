@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pflex_admin::mdm_write;
+use pflex_admin::snapshot::Attached;
 use pflex_common::display::safety_warnings;
 use pflex_proto::pb::{
     CloneVolumeRequest, CreateSnapshotsRequest, DeleteSnapshotsRequest, ProtectSnapshotRequest, RestoreVolumeRequest,
@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{
     Action, ActionError, ActionParams, Call, Creates, Done, Field, FieldKind, Prefill, Subject, field, optional,
-    volumes::{LIST, PAGE, VOLUME, find_volume, overcommit_warning},
+    volumes::{LIST, PAGE, VOLUME},
 };
 use crate::{
     cluster::Caller,
@@ -146,7 +146,7 @@ async fn take_of(Call { caller, params, .. }: Call<'_>, volumes: Vec<String>) ->
     let protect_for_ms = params.optional("protect_for", ActionParams::duration_ms)?.unwrap_or(0);
     let targets = volumes.into_iter().map(|volume| SnapshotTarget { volume, name: name.clone() }).collect();
     let request = CreateSnapshotsRequest { targets, protect_for_ms, ..Default::default() };
-    let snapshots = mdm_write!(with_barrier_timeout(caller), Snapshots.create(request))?.snapshots;
+    let snapshots = with_barrier_timeout(caller).create_snapshots(request).await?.snapshots;
     let objects: Vec<_> = snapshots.into_iter().map(|snapshot| snapshot.name).collect();
     let protection = match protect_for_ms {
         0 => String::new(),
@@ -175,16 +175,18 @@ async fn take_group(call: Call<'_>) -> Result<Done, ActionError> {
 async fn clone(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let source = params.text("volume")?;
     let request = CloneVolumeRequest { request: None, source: source.clone(), name: params.text("name")? };
-    let clone = mdm_write!(with_barrier_timeout(caller), Snapshots.clone_volume(request))?;
+    let clone = with_barrier_timeout(caller).clone_volume(request).await?;
     let done = Done::new(format!("Volume {} was cloned from {source}.", clone.name));
-    Ok(done.warning(overcommit_warning(caller, &clone).await).object(clone.name))
+    Ok(done.warning(caller.overcommit_warning(&clone).await).object(clone.name))
 }
 
 async fn protect(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let snapshot = params.text("snapshot")?;
     let for_ms = params.duration_ms("protect_for")?;
     let done = Done::new(format!("Snapshot {snapshot} is protected for at least {}.", formatting::duration(for_ms)));
-    mdm_write!(caller, Snapshots.protect(ProtectSnapshotRequest { request: None, snapshot, for_ms }))
+    caller
+        .protect_snapshot(ProtectSnapshotRequest { request: None, snapshot, for_ms })
+        .await
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "protect_for"))?;
     Ok(done)
 }
@@ -193,16 +195,15 @@ async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     let volume = params.text("volume")?;
     params.confirm(&volume)?;
     let snapshot = params.text("snapshot")?;
-    // Even a read-only device keeps serving its host's cached data.
-    if let Some(places) = caller.where_attached(&find_volume(caller, &volume).await?).await? {
-        return Err(ActionError::Precondition(format!(
+    let permission = caller.check_restore(&volume).await?.map_err(|Attached(places)| {
+        ActionError::Precondition(format!(
             "volume {volume} is {places}, where cached data would not match the snapshot; unmount it there, then \
              detach or unmap it"
-        )));
-    }
+        ))
+    })?;
     let message = format!("Volume {volume} was restored from {snapshot}.");
     let request = RestoreVolumeRequest { snapshot, volume, ..Default::default() };
-    let reply = mdm_write!(with_barrier_timeout(caller), Snapshots.restore(request))?;
+    let reply = with_barrier_timeout(caller).restore_volume(&permission, request).await?;
     let safety = reply.safety_snapshot.unwrap_or_default();
     Ok(Done::new(format!("{message} Its previous content is in snapshot {}.", safety.name)))
 }
@@ -211,6 +212,6 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     params.confirm(&params.text("volume")?)?;
     let snapshot = params.text("snapshot")?;
     let request = DeleteSnapshotsRequest { snapshots: vec![snapshot.clone()], ..Default::default() };
-    mdm_write!(with_barrier_timeout(caller), Snapshots.delete(request))?;
+    with_barrier_timeout(caller).delete_snapshots(request).await?;
     Ok(Done::new(format!("Snapshot {snapshot} was deleted.")))
 }

@@ -1,6 +1,6 @@
 //! Actions on users and API keys.
 
-use pflex_admin::{keys::UserChange, mdm_read, mdm_write};
+use pflex_admin::{mdm_read, user::UserChange};
 use pflex_proto::pb::{
     ChangeUserRequest, CreateKeyRequest, CreateUserRequest, DeleteKeyRequest, DeleteUserRequest, ListKeysRequest,
     ListRequest, UserRole, UserRow,
@@ -137,14 +137,14 @@ async fn create_user(call @ Call { caller, params, .. }: Call<'_>) -> Result<Don
     let role = role(params)?.into();
     let request =
         CreateUserRequest { name: name.clone(), password, role, project: project(call).await?, request: None };
-    mdm_write!(caller, Users.create_user(request))?;
+    caller.create_user(request).await?;
     Ok(Done::new(format!("User {name} was created.")).object(name))
 }
 
 /// Applies a change to the action's user, and returns the user's name.
 async fn change_user(call: Call<'_>, change: ChangeUserRequest) -> Result<String, ActionError> {
     let name = call.params.text("name")?;
-    mdm_write!(call.caller, Users.change_user(ChangeUserRequest { name: name.clone(), ..change }))?;
+    call.caller.change_user(ChangeUserRequest { name: name.clone(), ..change }).await?;
     Ok(name)
 }
 
@@ -167,7 +167,7 @@ async fn set_disabled(call: Call<'_>, disabled: bool) -> Result<Done, ActionErro
 
 async fn delete_user(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, Users.delete_user(DeleteUserRequest { name: name.clone(), ..Default::default() }))?;
+    caller.delete_user(DeleteUserRequest { name: name.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("User {name} and their API keys were deleted.")))
 }
 
@@ -182,13 +182,13 @@ async fn create_key(call @ Call { caller, params, .. }: Call<'_>) -> Result<Done
         project: project(call).await?,
         request: None,
     };
-    let key = mdm_write!(caller, Users.create_key(request))?.key;
+    let key = caller.create_key(request).await?.key;
     Ok(Done::new(format!("Copy this key now, it is not shown again: {key}")).value("key", key).object(name))
 }
 
 async fn delete_key(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, Users.delete_key(DeleteKeyRequest { name: name.clone(), ..Default::default() }))?;
+    caller.delete_key(DeleteKeyRequest { name: name.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("API key {name} was deleted.")))
 }
 

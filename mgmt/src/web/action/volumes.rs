@@ -1,15 +1,12 @@
 //! Actions that create, resize, rename and delete volumes.
 
-use pflex_admin::{mdm_read, mdm_write};
-use pflex_common::{
-    display::safety_warnings,
-    input::{NewSize, VolumeSize},
-};
+use pflex_admin::mdm_read;
+use pflex_common::input::{NewSize, VolumeSize};
 use pflex_proto::{
     grpc_error_status::split_remedy,
     pb::{
         CreateVolumeRequest, DeleteRequest, EntityKind, ErrorCause, ListRequest, RenameRequest, ResizeVolumeRequest,
-        ShrinkVolumeRequest, SnapshotsRequest, UndeleteVolumeRequest, Volume,
+        ShrinkVolumeRequest, UndeleteVolumeRequest, Volume,
     },
 };
 use tonic::Code;
@@ -116,13 +113,13 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let size = params.size::<VolumeSize>("size")?;
     let labels = labels::parse(params, "labels", &['\n'])?;
     let request = CreateVolumeRequest { name: name.clone(), pool, size_bytes: size.bytes, ..Default::default() };
-    let volume = mdm_write!(caller, Admin.create_volume(request))
-        .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "pool"))?;
+    let volume =
+        caller.create_volume(request).await.map_err(|error| ActionError::from(error).at_if(Code::NotFound, "pool"))?;
     // The volume exists now, so a failure to label it is only a warning.
     let unlabelled = labels::write(caller, EntityKind::Volume, &name, labels).await.err();
     Ok(Done::new(format!("Volume {name} was created.{}", sentence(size.note())))
         .object(name)
-        .warning(overcommit_warning(caller, &volume).await)
+        .warning(caller.overcommit_warning(&volume).await)
         .warning(unlabelled.map(|error| format!("its labels were not set: {error}"))))
 }
 
@@ -132,7 +129,7 @@ async fn grow(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError
     let before = find_volume(caller, &name).await?.size_bytes;
     let size_bytes = size.resolve(before);
     let request = ResizeVolumeRequest { name: name.clone(), size_bytes, ..Default::default() };
-    let volume = mdm_write!(caller, Admin.resize_volume(request)).map_err(|error| match error.code() {
+    let volume = caller.grow_volume(request).await.map_err(|error| match error.code() {
         Some(Code::InvalidArgument | Code::FailedPrecondition) if size_bytes < before => {
             let advice = format!("must be at least {}; use Shrink to make the volume smaller", exact_size(before));
             ActionError::from(error).advise("size", advice)
@@ -140,7 +137,7 @@ async fn grow(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError
         _ => ActionError::from(error).at_if(Code::InvalidArgument, "size"),
     })?;
     let text = format!("Volume {name} was resized to {}.{}", formatting::size(size_bytes), sentence(size.note()));
-    Ok(Done::new(text).warning(overcommit_warning(caller, &volume).await))
+    Ok(Done::new(text).warning(caller.overcommit_warning(&volume).await))
 }
 
 async fn shrink_risk(call: Call<'_>) -> Option<String> {
@@ -157,7 +154,7 @@ async fn shrink(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     }
     params.confirm(&name)?;
     let request = ShrinkVolumeRequest { request: None, volume: name.clone(), size_bytes: size.bytes, discard_data };
-    mdm_write!(with_barrier_timeout(caller), Snapshots.shrink(request)).map_err(|error| {
+    with_barrier_timeout(caller).shrink_volume(request).await.map_err(|error| {
         if error.refusal_cause() != ErrorCause::DataBeyondEnd {
             return ActionError::from(error);
         }
@@ -172,7 +169,9 @@ async fn rename(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let old = params.text("volume")?;
     let new_name = params.text("name")?;
     let request = RenameRequest { request: None, name: old.clone(), new_name };
-    let volume = mdm_write!(caller, Admin.rename_volume(request))
+    let volume = caller
+        .rename_volume(request)
+        .await
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "name"))?;
     let page = format!("{}/{}", List::Volumes.path(), percent_encode(&volume.name));
     Ok(Done::new(format!("Volume {old} was renamed to {}.", volume.name)).go_to(page))
@@ -181,16 +180,17 @@ async fn rename(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("volume")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Admin.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }))?;
-    let request = SnapshotsRequest { volume: name.clone(), limit: 1, ..Default::default() };
-    let has_snapshots = mdm_read!(caller, Snapshots.list(request)).is_ok_and(|left| !left.snapshots.is_empty());
+    caller.delete_volume(DeleteRequest { name: name.clone(), ..Default::default() }).await?;
+    let has_snapshots = caller.has_snapshots(&name).await;
     let warning = has_snapshots.then(|| format!("the snapshots of volume {name} stay and keep their space"));
     Ok(Done::new(format!("Volume {name} was deleted.")).warning(warning))
 }
 
 async fn undelete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = UndeleteVolumeRequest { request: None, snapshot: params.text("snapshot")? };
-    let name = mdm_write!(caller, Snapshots.undelete(request))
+    let name = caller
+        .undelete_volume(request)
+        .await
         .map_err(|error| ActionError::from(error).at_if(Code::NotFound, "snapshot"))?
         .name;
     let text = format!("Volume {name} was restored, with a new id and without its mappings, labels and schedule.");
@@ -201,14 +201,6 @@ pub(super) async fn find_volume(caller: &Caller, name: &str) -> Result<Volume, A
     let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let volume = mdm_read!(caller, Admin.list_volumes(request))?.volumes.pop();
     volume.ok_or_else(|| ActionError::InvalidValue(format!("volume {name} does not exist")))
-}
-
-/// Warns if the volume's pool is overcommitted. The action has succeeded, so a failed lookup only omits the warning.
-pub(super) async fn overcommit_warning(caller: &Caller, volume: &Volume) -> Option<String> {
-    let request = ListRequest { brief: true, ..ListRequest::default() };
-    let pools = mdm_read!(caller, Admin.list_pools(request)).ok()?.pools;
-    let row = pools.iter().find(|row| row.pool.as_ref().is_some_and(|pool| pool.id == volume.pool_id))?;
-    safety_warnings::overcommitted(row)
 }
 
 /// Formats an optional note as a sentence to append to an action's success message.

@@ -1,7 +1,6 @@
 //! `pflex cluster acknowledge-loss`: ends the findings about lost data.
 
-use pflex_admin::mdm_write;
-use pflex_proto::{health::Code, pb::AcknowledgeLossRequest};
+use pflex_admin::{Admin, recovery::Losses};
 
 use crate::{
     base::error::Failure,
@@ -15,16 +14,13 @@ use crate::{
 
 pub(crate) async fn acknowledge(session: &Session, confirm: ConfirmArgs) -> Result<(), Failure> {
     let status = fetch_status(session, Freshness::Linearizable).await?;
-    if !status.has(Code::DataLost) {
+    let Some(losses) = Losses::of(&status) else {
         eprintln!("no data loss is reported");
         return Ok(());
-    }
-    for reason in status.reasons.iter().filter(|reason| reason.known_code() == Some(Code::DataLost)) {
-        eprintln!("{}", reason.cause);
-    }
+    };
+    losses.causes.iter().for_each(|cause| eprintln!("{cause}"));
     let what = "acknowledge this data loss";
-    let request = AcknowledgeLossRequest { request: None, revision: status.revision };
-    let change = async |session: &Session| mdm_write!(session, what, Cluster.acknowledge_loss(request));
+    let change = async |session: &Session| session.change(what, Admin::acknowledge_losses, &losses).await;
     if run_confirmed(session, confirm, what, "loss", change).await?.is_some() {
         eprintln!("the data loss is acknowledged");
     }

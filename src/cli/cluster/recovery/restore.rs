@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use pflex_admin::mdm_write;
+use pflex_admin::Admin;
 use pflex_common::{
     clock::wall_ms,
     display::names::without_repeated_kind,
@@ -145,7 +145,7 @@ pub(crate) async fn end_recovery(env: &CommandEnv, without: Vec<String>, args: C
     };
     let args = ConfirmArgs { yes: args.yes || without.is_empty(), ..args };
     let request = EndRecoveryRequest { request: None, without };
-    let end = async |session: &Session| mdm_write!(session, what, Cluster.end_recovery(request));
+    let end = async |session: &Session| session.change(what, Admin::end_recovery, request).await;
     let Some(reply) = run_confirmed(&session, args, &action, &names, end).await? else { return Ok(()) };
     eprintln!("recovery has ended; placement groups can serve IO again");
     // The recovery after an MDM restore has ended by now, even if the cluster status cannot be read.

@@ -2,8 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use pflex_proto::pb::{RecoverRequest, cluster_client::ClusterClient};
-
 use super::restore::end_recovery;
 use crate::{
     base::error::{Exit, Failure},
@@ -17,31 +15,19 @@ use crate::{
 
 /// The default wait for the storage servers, which reopen their devices.
 const TIMEOUT: Duration = Duration::from_secs(120);
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn recover(env: &CommandEnv, id: u64, confirm: ConfirmArgs) -> Result<(), Failure> {
     let name = format!("mdm{id}");
     let what = format!("recover the cluster from mdm{id}");
     let session = env.session()?.with_timeout(env.options.timeout.unwrap_or(TIMEOUT));
-    // The survivor may only be cut off from a quorum that this host still reaches.
-    if fetch_status(&session.with_timeout(LEADER_TIMEOUT), Freshness::Linearizable).await.is_ok() {
-        let remedy =
-            "replace single MDMs with `pflex mdm replace`; finish a recovery with `pflex cluster end-recovery`";
-        return Err(Failure::new(Exit::Conflict, format!("{what}: the cluster has a leader")).remedy(remedy));
-    }
-    let members = fetch_status(&session, Freshness::Stale).await?.members;
-    let address = members.into_iter().find(|it| it.id == id).and_then(|it| it.addresses?.api.parse().ok());
-    let address =
-        address.ok_or_else(|| Failure::new(Exit::NotFound, format!("{what}: no such MDM is in the cluster")))?;
-    session.mdm().learn_members(0, vec![address]).await;
-    // Each request is sent once: the MDM restarts after the real one, and would refuse a retry.
+    let admin = session.leader().await?;
+    let survivor = admin.find_survivor(id).await.map_err(session.failed(&what))?;
     let send = async |dry_run| {
-        let mut client = ClusterClient::new(session.mdm().any_member().1);
-        let reply = tokio::time::timeout(session.timeout(), client.recover(RecoverRequest { id, dry_run })).await;
+        let reply = tokio::time::timeout(session.timeout(), admin.recover(survivor, dry_run)).await;
         let reply = reply
             .map_err(|_| Failure::new(Exit::TimedOut, format!("{what}: no answer")).remedy("see `pflex status`"))?;
-        reply.map(tonic::Response::into_inner).map_err(|status| Failure::status(&what, status))
+        reply.map_err(|status| Failure::status(&what, status))
     };
     let plan = send(true).await?;
     let others: Vec<_> = plan.abandoned.iter().map(|id| format!("mdm{id}")).collect();

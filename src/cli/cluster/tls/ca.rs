@@ -2,7 +2,7 @@
 //! processes.
 
 use clap::Subcommand;
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::certificate::fingerprint;
 use pflex_proto::pb::{AuthoritiesRequest, AuthorityRow, DropAuthorityRequest, RotateAuthorityRequest};
 
@@ -60,7 +60,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Rotate => {
             let request = RotateAuthorityRequest { request: None };
-            let reply = mdm_write!(session, "rotate the certificate authority", Joining.rotate_authority(request))?;
+            let reply = session.change("rotate the certificate authority", Admin::rotate_authority, request).await?;
             let row = Record::new(reply.generation).column("generation", "GENERATION", reply.generation);
             env.print(&Document::One(row))
         }
@@ -69,7 +69,7 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let what = format!("drop {name}");
             let action = format!("stop trusting {name}");
             let request = DropAuthorityRequest { request: None, generation, force };
-            let remove = async |session: &Session| mdm_write!(session, &what, Joining.drop_authority(request));
+            let remove = async |session: &Session| session.change(&what, Admin::drop_authority, request).await;
             if run_confirmed(&session, args, &action, &generation.to_string(), remove).await?.is_some() {
                 eprintln!("{name} is no longer trusted");
             }

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{Admin, mdm_read};
 use pflex_common::{durable_file, net::tls_context::TlsMode, tls_pem_files::CA_CERTIFICATE};
 use pflex_proto::pb::{
     AuthoritiesRequest, ComponentKind, EncryptReply, EncryptRequest, EncryptionRow, EncryptionWish,
@@ -194,7 +194,7 @@ impl TlsMigration {
         let mut cas = list_cas().await?.authorities;
         if !cas.iter().any(|ca| ca.signs) {
             let request = RotateAuthorityRequest { request: None };
-            mdm_write!(session, "create the cluster's CA", Joining.rotate_authority(request))?;
+            session.change("create the cluster's CA", Admin::rotate_authority, request).await?;
             cas = list_cas().await?.authorities;
         }
         let cluster = cluster_id(&fetch_status(session, Freshness::Linearizable).await?);
@@ -235,7 +235,7 @@ fn remove_trusted_ca(session: &Session) -> Result<(), Failure> {
 
 async fn request_migration(session: &Session, goal: EncryptionWish) -> Result<EncryptReply, Failure> {
     let request = EncryptRequest { wish: goal.into() };
-    mdm_read!(session, "secure the cluster", Freshness::Linearizable, Joining.encrypt(request))
+    session.run("secure the cluster", async |admin| admin.migrate_encryption(request).await).await
 }
 
 fn tls_mode(row: &EncryptionRow) -> Option<TlsMode> {

@@ -1,6 +1,5 @@
 //! Creating, renaming and deleting protection domains and fault sets.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{CreateDomainRequest, CreateFaultSetRequest, DeleteRequest, RenameKind};
 
 use super::{AGAIN, NAME, NEW_NAME, placement_choices, present_name, rename};
@@ -59,14 +58,14 @@ pub(super) const ACTIONS: &[Action] = &[
 
 async fn create_domain(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, Admin.create_domain(CreateDomainRequest { name: name.clone(), ..Default::default() }))?;
+    caller.create_domain(CreateDomainRequest { name: name.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("Protection domain {name} was created.")).object(name))
 }
 
 async fn delete_domain(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("domain")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Admin.delete_domain(DeleteRequest { request: None, name: name.clone() }))?;
+    caller.delete_domain(DeleteRequest { request: None, name: name.clone() }).await?;
     Ok(Done::new(format!("Protection domain {name} was deleted.")))
 }
 
@@ -74,13 +73,13 @@ async fn create_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done,
     let name = params.text("name")?;
     let domain = params.raw("domain").trim().to_owned();
     let request = CreateFaultSetRequest { name: name.clone(), domain, ..Default::default() };
-    mdm_write!(caller, Topology.create_fault_set(request))?;
+    caller.create_fault_set(request).await?;
     Ok(Done::new(format!("Fault set {name} was created.")).object(name))
 }
 
 async fn delete_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("fault_set")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Topology.delete_fault_set(DeleteRequest { request: None, name: name.clone() }))?;
+    caller.delete_fault_set(DeleteRequest { request: None, name: name.clone() }).await?;
     Ok(Done::new(format!("Fault set {name} was deleted.")))
 }

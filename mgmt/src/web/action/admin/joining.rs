@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{ComponentKind, CreateJoinTokenRequest, DeleteJoinTokenRequest};
 
 use super::{join_command::JoinCommand, placement_choices};
@@ -113,7 +112,7 @@ async fn invite(call: Call<'_>, kind: ComponentKind, role: &'static str) -> Resu
         },
         replace: kind == ComponentKind::Sdc && params.flag("replace")?,
     };
-    let reply = mdm_write!(call.caller, Joining.create_token(request))?;
+    let reply = call.caller.create_join_token(request).await?;
     let invitation = format!("{}@{}", reply.token, reply.mdm.join(","));
     let is_loopback = |address: &String| {
         address.starts_with("localhost:") || address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
@@ -134,6 +133,6 @@ async fn invite(call: Call<'_>, kind: ComponentKind, role: &'static str) -> Resu
 async fn revoke(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let id: u64 = params.number("token")?;
     params.confirm(&id.to_string())?;
-    mdm_write!(caller, Joining.delete_token(DeleteJoinTokenRequest { request: None, id }))?;
+    caller.delete_join_token(DeleteJoinTokenRequest { request: None, id }).await?;
     Ok(Done::new(format!("Join token {id} was revoked.")))
 }

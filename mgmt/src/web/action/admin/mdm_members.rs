@@ -2,16 +2,20 @@
 
 use std::time::Duration;
 
-use pflex_admin::mdm_read;
-use pflex_common::{mdm::MdmError, net::Endpoint};
-use pflex_proto::pb::{
-    AddNodeRequest, ChangeMembersReply, ClusterStatusRequest, RemoveNodeRequest, ReplaceNodeRequest,
+use pflex_admin::{
+    mdm_read,
+    members::{MembershipChange, require_member},
 };
+use pflex_common::net::Endpoint;
+use pflex_proto::pb::{AddNodeRequest, ClusterStatusRequest, RemoveNodeRequest, ReplaceNodeRequest};
 use tokio::time::{Instant, sleep};
 
-use crate::web::{
-    action::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional},
-    lists::List,
+use crate::{
+    cluster::Caller,
+    web::{
+        action::{Action, ActionError, ActionParams, Call, Done, Field, FieldKind, FormLocation, field, optional},
+        lists::List,
+    },
 };
 
 /// How long one request drives a change. Proxies commonly give up after a minute.
@@ -64,16 +68,13 @@ pub(super) const ACTIONS: &[Action] = &[
     .run(|call| Box::pin(remove(call))),
 ];
 
-/// Returns the confirmed number of the MDM to remove. The leader reports success for removing an unknown MDM, to keep
-/// retries idempotent, so a mistyped number is caught here.
+/// Returns the confirmed number of the MDM to remove.
 async fn old_member(Call { caller, params, .. }: Call<'_>) -> Result<u64, ActionError> {
     let id = params.mdm_id("mdm")?;
     params.confirm(&format!("mdm{id}")).or_else(|_| params.confirm(&id.to_string()))?;
     let status = mdm_read!(caller, Cluster.status(ClusterStatusRequest::default()))?;
-    match status.members.iter().any(|member| member.id == id) {
-        true => Ok(id),
-        false => Err(ActionError::Precondition(format!("MDM {id} is not in the cluster"))),
-    }
+    require_member(&status, id).map_err(|_| ActionError::Precondition(format!("MDM {id} is not in the cluster")))?;
+    Ok(id)
 }
 
 fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
@@ -92,35 +93,28 @@ fn new_member(params: &ActionParams) -> Result<AddNodeRequest, ActionError> {
 }
 
 async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let request = &AddNodeRequest { spare: params.flag("spare")?, ..new_member(params)? };
-    let step = || async move { mdm_read!(caller, Cluster.add_node(request.clone())) };
-    complete(format!("MDM {} was added.", request.id), step).await
+    let request = AddNodeRequest { spare: params.flag("spare")?, ..new_member(params)? };
+    complete(caller, format!("MDM {} was added.", request.id), MembershipChange::Add(request)).await
 }
 
 async fn replace(call: Call<'_>) -> Result<Done, ActionError> {
-    let caller = call.caller;
     let new = new_member(call.params)?;
     let old = old_member(call).await?;
     let text = format!("MDM {old} was replaced with MDM {}.", new.id);
-    let request = &ReplaceNodeRequest { old, new: Some(new) };
-    complete(text, || async move { mdm_read!(caller, Cluster.replace_node(request.clone())) }).await
+    complete(call.caller, text, MembershipChange::Replace(ReplaceNodeRequest { old, new: Some(new) })).await
 }
 
 async fn remove(call: Call<'_>) -> Result<Done, ActionError> {
-    let caller = call.caller;
     let shrink = call.params.flag("shrink")?;
     let id = old_member(call).await?;
-    let step = || async move { mdm_read!(caller, Cluster.remove_node(RemoveNodeRequest { id, force: false, shrink })) };
-    complete(format!("MDM {id} was removed."), step).await
+    let change = MembershipChange::Remove(RemoveNodeRequest { id, force: false, shrink });
+    complete(call.caller, format!("MDM {id} was removed."), change).await
 }
 
-async fn complete<F>(text: String, step: impl Fn() -> F) -> Result<Done, ActionError>
-where
-    F: Future<Output = Result<ChangeMembersReply, MdmError>>,
-{
+async fn complete(caller: &Caller, text: String, change: MembershipChange) -> Result<Done, ActionError> {
     let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
-        let reply = step().await?;
+        let reply = caller.change_members(&change).await?;
         if reply.done {
             let voters: Vec<_> = reply.voters.iter().map(u64::to_string).collect();
             return Ok(Done::new(format!("{text} Voting members: {}.", voters.join(", "))));

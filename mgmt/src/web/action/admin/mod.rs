@@ -10,7 +10,7 @@ mod projects;
 mod servers_devices_clients;
 mod settings;
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_proto::pb::{ListRequest, RenameKind, RenameObjectRequest};
 
 use super::{Action, ActionError, Call, Done, Field, FieldKind, Prefill, Subject, field};
@@ -41,7 +41,7 @@ async fn rename(call: Call<'_>, list: List, kind: RenameKind, object: &str) -> R
         None => done,
     };
     let request = RenameObjectRequest { request: None, kind: kind.into(), name, new_name };
-    mdm_write!(call.caller, Topology.rename(request))?;
+    call.caller.rename(request).await?;
     Ok(done)
 }
 

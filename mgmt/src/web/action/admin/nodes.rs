@@ -1,6 +1,5 @@
 //! The fault sets and the maintenance of whole hosts.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{NodeMaintenanceRequest, SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
 use crate::web::{
@@ -54,25 +53,25 @@ async fn set_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
     let node = params.text("node")?;
     let fault_set = params.raw("fault_set").trim().to_owned();
     let place = if fault_set.is_empty() { "no fault set".to_owned() } else { format!("fault set {fault_set}") };
-    mdm_write!(caller, Nodes.set_fault_set(SetNodeFaultSetRequest { request: None, node: node.clone(), fault_set }))?;
+    caller.set_node_fault_set(SetNodeFaultSetRequest { request: None, node: node.clone(), fault_set }).await?;
     Ok(Done::new(format!("Node {node} is in {place}.")))
 }
 
 async fn set_witness(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let node = params.text("node")?;
     let witness = params.choice("witness", "yes", "no")?;
-    mdm_write!(caller, Nodes.set_witness(SetNodeWitnessRequest { request: None, node: node.clone(), witness }))?;
+    caller.set_witness(SetNodeWitnessRequest { request: None, node: node.clone(), witness }).await?;
     Ok(Done::new(format!("Node {node} is {} witness.", if witness { "a" } else { "no" })))
 }
 
 async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let node = params.text("node")?;
-    mdm_write!(caller, Nodes.enter_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }))?;
+    caller.enter_node_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }).await?;
     Ok(Done::new(format!("Node {node} is in maintenance and may be stopped.")))
 }
 
 async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let node = params.text("node")?;
-    mdm_write!(caller, Nodes.exit_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }))?;
+    caller.exit_node_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }).await?;
     Ok(Done::new(format!("Node {node} has left maintenance.")))
 }

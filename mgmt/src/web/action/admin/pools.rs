@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use pflex_admin::{
-    mdm_read, mdm_write,
-    pool::{Protection, Scheme, parse_compression, scheme_message},
+    mdm_read,
+    pool::{Protection, Scheme, Split, parse_compression, scheme_message},
 };
 use pflex_common::display::safety_warnings;
 use pflex_proto::{
     pb::{
         Compression, CreatePoolRequest, DeleteRequest, ListRequest, PoolRow, RenameKind, SetCompressionRequest,
-        SetCopiesRequest, SetMinInSyncRequest, SetPgCountRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest,
-        WritePolicy,
+        SetCopiesRequest, SetMinInSyncRequest, SetPoolThresholdsRequest, SetRebuildPolicyRequest, WritePolicy,
     },
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
@@ -247,11 +246,9 @@ fn create_request(params: &ActionParams) -> Result<CreatePoolRequest, ActionErro
 async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = create_request(params)?;
     let name = request.name.clone();
-    let min_in_sync = request.min_in_sync;
+
     let pool = caller.create_pool(request).await?;
-    if let Some(why) = safety_warnings::min_in_sync_ignored(&pool, min_in_sync) {
-        return Err(ActionError::Precondition(why));
-    }
+
     let mut done = Done::new(format!("Pool {name} was created.")).warning(safety_warnings::min_in_sync(&pool));
     // The pool exists, so a failure to describe it must not look like a failure to create it.
     let row = if pool.erasure.is_some() { fetch(caller, &name).await.ok() } else { None };
@@ -269,7 +266,7 @@ async fn set_compression(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let pool = params.text("pool")?;
     let compression = compression(params, "compression")?;
     let request = SetCompressionRequest { request: None, pool: pool.clone(), compression: compression.into() };
-    mdm_write!(caller, Admin.set_compression(request))?;
+    caller.set_compression(request).await?;
     Ok(Done::new(match compression {
         Compression::None => format!("Pool {pool} does not compress new stripes."),
         Compression::Lz4 | Compression::Zstd => {
@@ -290,7 +287,7 @@ async fn set_copies(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
         return Err(ActionError::field("again", why));
     }
     let request = SetCopiesRequest { request: None, pool: pool.clone(), copies };
-    let changed = mdm_write!(caller, Admin.set_copies(request))?;
+    let changed = caller.set_copies(request).await?;
     let noun = if copies == 1 { "copy" } else { "copies" };
     let resync = if copies > before { " The new replicas are resyncing; see Rebuilds." } else { "" };
     Ok(Done::new(format!("Pool {pool} keeps {copies} {noun}.{resync}")).warning(safety_warnings::min_in_sync(&changed)))
@@ -301,47 +298,38 @@ async fn set_min_in_sync(Call { caller, params, .. }: Call<'_>) -> Result<Done, 
     let copies = fetch(caller, &pool).await?.pool.unwrap_or_default().copies;
     let min_in_sync = minimum(params, "min_in_sync", copies)?;
     let request = SetMinInSyncRequest { request: None, pool: pool.clone(), min_in_sync };
-    let changed = mdm_write!(caller, Admin.set_min_in_sync(request))?;
+    let changed = caller.set_min_in_sync(request).await?;
     let done = Done::new(format!("The minimum of in-sync replicas of pool {pool} is {min_in_sync}."));
     Ok(done.warning(safety_warnings::min_in_sync(&changed)))
 }
 
-/// Doubles the PG count until it reaches the target. As on the command line, each step waits until every device has
-/// applied the last, so that no server is more than one split behind.
 async fn split(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
     let target = pg_count(params, "placement_groups")?;
     let deadline = Instant::now() + SPLIT_TIMEOUT;
     loop {
         let row = fetch(caller, &pool).await?;
-        let count = row.pool.unwrap_or_default().pg_count;
+        let count = row.pool.as_ref().map_or(0, |pool| pool.pg_count);
         if count > target {
             return Err(ActionError::field("placement_groups", format!("cannot go below the present {count}")));
-        } else if count == target {
-            if row.automatic_pgs {
-                let request = SetPgCountRequest { pool: pool.clone(), pg_count: count, ..Default::default() };
-                mdm_write!(caller, Admin.set_pg_count(request))?;
+        }
+        match caller.split_pool(&row, target).await? {
+            Split::Done => return Ok(Done::new(format!("Pool {pool} has {target} placement groups."))),
+            Split::Doubled(_) => {}
+            Split::Waiting(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Split::Waiting(devices) => {
+                return Err(ActionError::Precondition(format!(
+                    "pool {pool} has {count} placement groups, and {devices} devices have not applied its last change; \
+                     check the servers, then repeat this to resume"
+                )));
             }
-            return Ok(Done::new(format!("Pool {pool} has {count} placement groups.")));
-        } else if row.devices_to_follow == 0 {
-            let request = SetPgCountRequest { pool: pool.clone(), pg_count: count * 2, ..Default::default() };
-            mdm_write!(caller, Admin.set_pg_count(request))?;
-        } else if Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        } else {
-            return Err(ActionError::Precondition(format!(
-                "pool {pool} has {count} placement groups, and {} devices have not applied its last change; check \
-                 the servers, then repeat this to resume",
-                row.devices_to_follow
-            )));
         }
     }
 }
 
 async fn split_automatically(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let pool = params.text("pool")?;
-    let request = SetPgCountRequest { pool: pool.clone(), automatic: true, ..Default::default() };
-    mdm_write!(caller, Admin.set_pg_count(request))?;
+    caller.split_pool_automatically(pool.clone()).await?;
     Ok(Done::new(format!("Pool {pool} is split automatically as it grows.")))
 }
 
@@ -363,7 +351,7 @@ async fn set_thresholds(Call { caller, params, .. }: Call<'_>) -> Result<Done, A
         filling_percent: params.optional("filling_percent", percent)?,
         nearly_full_percent: params.optional("nearly_full_percent", percent)?,
     };
-    mdm_write!(caller, Admin.set_pool_thresholds(request))?;
+    caller.set_pool_thresholds(request).await?;
     Ok(Done::new(format!("The capacity thresholds of pool {pool} were set.")))
 }
 
@@ -391,14 +379,14 @@ async fn set_policy(Call { caller, params, .. }: Call<'_>) -> Result<Done, Actio
         spare_percent: params.optional("spare_percent", ActionParams::number)?,
         ..Default::default()
     };
-    mdm_write!(caller, Work.set_rebuild_policy(request))?;
+    caller.set_rebuild_policy(request).await?;
     Ok(Done::new(format!("The rebuild policy of pool {pool} was set.")))
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("pool")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Admin.delete_pool(DeleteRequest { request: None, name: name.clone() }))?;
+    caller.delete_pool(DeleteRequest { request: None, name: name.clone() }).await?;
     Ok(Done::new(format!("Pool {name} was deleted.")))
 }
 

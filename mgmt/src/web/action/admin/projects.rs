@@ -1,6 +1,6 @@
 //! Creating, changing and deleting projects, and giving objects to them.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::input::parse_size;
 use pflex_proto::pb::{
     AssignProjectRequest, DeleteRequest, EntityKind, ListRequest, PoolNames, ProjectChange, SetProjectRequest,
@@ -84,7 +84,7 @@ async fn set(Call { caller, params, .. }: Call<'_>, is_new: bool) -> Result<Done
         pools: params.has("pools").then(|| PoolNames { names: names.collect() }),
     };
     let request = SetProjectRequest { request: None, name: name.clone(), is_new, change: Some(change) };
-    mdm_write!(caller, Projects.set(request))?;
+    caller.set_project(request).await?;
     Ok(match is_new {
         true => Done::new(format!("Project {name} was created.")).object(name),
         false => Done::new(format!("The limits of project {name} were changed.")),
@@ -100,13 +100,13 @@ async fn assign(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let kind = kind.ok_or_else(|| ActionError::field("kind", "must be `volume`, `sdc` or `schedule`"))?.into();
     let owner = if project.is_empty() { "no project".to_owned() } else { format!("project {project}") };
     let done = Done::new(format!("{name} belongs to {owner}."));
-    mdm_write!(caller, Projects.assign(AssignProjectRequest { request: None, project, kind, name }))?;
+    caller.assign_to_project(AssignProjectRequest { request: None, project, kind, name }).await?;
     Ok(done)
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("project")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Projects.delete(DeleteRequest { request: None, name: name.clone() }))?;
+    caller.delete_project(DeleteRequest { request: None, name: name.clone() }).await?;
     Ok(Done::new(format!("Project {name} was deleted.")))
 }

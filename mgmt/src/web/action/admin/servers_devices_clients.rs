@@ -1,6 +1,6 @@
 //! Adding by name, renaming and removing servers and clients, and assigning and removing devices.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_proto::pb::{
     AssignDeviceRequest, CreateSdcRequest, CreateSdsRequest, DeleteRequest, ListRequest, RemoveDeviceRequest,
     RenameKind,
@@ -74,6 +74,7 @@ pub(super) const ACTIONS: &[Action] = &[
     .fields(&[DEVICE, field("again", "Type its number", FieldKind::ConfirmName)])
     .admin()
     .when(is_down_in_coded_pool)
+    .risk(|call| Box::pin(discard_risk(call)))
     .run(|call| Box::pin(discard_device(call))),
     Action::new("clients/create", FormLocation::List(List::Clients), "Add a client by name", BY_NAME)
         .fields(&[NAME])
@@ -118,14 +119,14 @@ async fn create_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
     let domain = params.text("domain")?;
     let fault_set = params.raw("fault_set").trim().to_owned();
     let request = CreateSdsRequest { name: name.clone(), domain, fault_set, ..Default::default() };
-    mdm_write!(caller, Admin.create_sds(request))?;
+    caller.create_server(request).await?;
     Ok(Done::new(format!("Server {name} was added.")).object(name))
 }
 
 async fn remove_server(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("server")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Admin.delete_sds(DeleteRequest { request: None, name: name.clone() }))?;
+    caller.delete_server(DeleteRequest { request: None, name: name.clone() }).await?;
     Ok(Done::new(format!("Server {name} was removed.")))
 }
 
@@ -145,34 +146,39 @@ async fn assign_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
     let device_id = params.number("device")?;
     let pool = params.text("pool")?;
     let request = AssignDeviceRequest { device_id, pool: pool.clone(), ..Default::default() };
-    mdm_write!(caller, Topology.assign_device(request))?;
+    caller.assign_device(request).await?;
     Ok(Done::new(format!("Device {device_id} was added to pool {pool}.")))
 }
 
 async fn remove_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let device_id: u32 = params.number("device")?;
     params.confirm(&device_id.to_string())?;
-    mdm_write!(caller, Topology.remove_device(RemoveDeviceRequest { request: None, device_id }))?;
+    caller.remove_device(RemoveDeviceRequest { request: None, device_id }).await?;
     Ok(Done::new(format!("Device {device_id} was removed.")))
+}
+
+async fn discard_risk(Call { caller, params, .. }: Call<'_>) -> Option<String> {
+    caller.discard_warning(params.number("device").ok()?).await.ok()?
 }
 
 async fn discard_device(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let device_id: u32 = params.number("device")?;
     params.confirm(&device_id.to_string())?;
     let request = RemoveDeviceRequest { request: None, device_id };
-    mdm_write!(caller, Topology.discard_device(request))?;
+    caller.discard_device(request).await?;
     Ok(Done::new(format!("Device {device_id} was discarded.")).go_to(List::Devices.path()))
 }
 
 async fn create_client(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("name")?;
-    mdm_write!(caller, Admin.create_sdc(CreateSdcRequest { name: name.clone(), ..Default::default() }))?;
+    caller.create_client(CreateSdcRequest { name: name.clone(), ..Default::default() }).await?;
     Ok(Done::new(format!("Client {name} was added.")).object(name))
 }
 
 async fn remove_client(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.text("client")?;
     params.confirm(&name)?;
-    mdm_write!(caller, Admin.delete_sdc(DeleteRequest { request: None, name: name.clone() }))?;
-    Ok(Done::new(format!("Client {name} was removed.")))
+    let warnings = caller.lost_paths(&name).await.unwrap_or_default();
+    caller.delete_client(DeleteRequest { request: None, name: name.clone() }).await?;
+    Ok(Done { warnings, ..Done::new(format!("Client {name} was removed.")) })
 }

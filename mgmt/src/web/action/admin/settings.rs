@@ -1,6 +1,6 @@
 //! Changing the cluster's settings and its name.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_common::input::parse_setting;
 use pflex_proto::pb::{ChangeSettingsRequest, ClusterStatusRequest, SetClusterNameRequest, SettingChange};
 use tonic::Code;
@@ -59,7 +59,7 @@ async fn reset(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErro
 async fn apply(caller: &Caller, change: SettingChange) -> Result<Done, ActionError> {
     let key = change.key.clone();
     let request = ChangeSettingsRequest { request: None, changes: vec![change] };
-    let rows = mdm_write!(caller, Insight.change_settings(request))?.settings;
+    let rows = caller.change_settings(request).await?.settings;
     Ok(Done::new(match rows.iter().find(|row| row.key == key) {
         Some(row) => format!("Setting {key} is now {}.", row.value),
         None => format!("Setting {key} was changed."),
@@ -74,7 +74,9 @@ async fn present_name(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
 async fn set_name(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let name = params.raw("name").trim();
     let request = SetClusterNameRequest { request: None, name: name.to_owned() };
-    mdm_write!(caller, Cluster.set_name(request))
+    caller
+        .rename_cluster(request)
+        .await
         .map_err(|error| ActionError::from(error).at_if(Code::InvalidArgument, "name"))?;
     Ok(Done::new(match name {
         "" => "The cluster has no name now.".to_owned(),

@@ -1,6 +1,6 @@
 //! Actions that make a snapshot schedule back up to a target.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{backup::retention_warning, mdm_read};
 use pflex_common::display::names::natural_order;
 use pflex_proto::pb::{
     BackupRetention, BackupSchedule, ListRequest, RemoveBackupScheduleRequest, SetBackupScheduleRequest,
@@ -91,11 +91,8 @@ async fn shorter_retention(Call { caller, params, .. }: Call<'_>) -> Option<Stri
 
 fn shortened(existing: &[BackupSchedule], params: &ActionParams) -> Option<String> {
     let old = find(existing, params.raw("schedule").trim(), params.raw("target").trim())?;
-    let before = rules(Some(old));
-    let after = new_rules(Some(old), params).ok()?;
-    before.iter().zip(after).any(|(before, after)| after < *before).then(|| {
-        format!("the shorter retention deletes older backups of schedule {} from target {}", old.schedule, old.target)
-    })
+    let [last, daily, weekly, monthly] = new_rules(Some(old), params).ok()?;
+    retention_warning(old, BackupRetention { last, daily, weekly, monthly })
 }
 
 async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -107,7 +104,7 @@ async fn set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
     let every_minutes = params.optional("every", interval_minutes)?.or(old.map(|old| old.every_minutes)).unwrap_or(0);
     let keep = Some(BackupRetention { last, daily, weekly, monthly });
     let request = SetBackupScheduleRequest { request: None, schedule, target, every_minutes, keep };
-    let set = mdm_write!(caller, Backups.set_schedule(request))?;
+    let set = caller.set_backup_schedule(request).await?;
     let every = exact_duration(u64::from(set.every_minutes) * MINUTE_MS);
     Ok(Done::new(format!("Schedule {} backs up to target {} every {every}.", set.schedule, set.target)))
 }
@@ -116,7 +113,7 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let schedule = params.text("schedule")?;
     let target = trimmed(params, "target");
     let done = Done::new(format!("Schedule {schedule} no longer backs up to the target. Its backups are kept."));
-    mdm_write!(caller, Backups.remove_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }))?;
+    caller.remove_backup_schedule(RemoveBackupScheduleRequest { request: None, schedule, target }).await?;
     Ok(done)
 }
 

@@ -1,6 +1,6 @@
 //! Actions on backup targets.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::{backup::changed_location, mdm_read};
 use pflex_common::{clock::wall_ms, input::Since};
 use pflex_proto::pb::{
     BackupLocation, BackupSecrets, BackupTarget, ListRequest, RemoveBackupTargetRequest, SetBackupTargetRequest,
@@ -137,7 +137,7 @@ async fn create(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let url = if url.starts_with('/') { format!("file://{url}") } else { url };
     let request = request(&name, BackupLocation { url, ..Default::default() }, params)?;
     let request = SetBackupTargetRequest { must_be_new: true, ..request };
-    mdm_write!(with_worker_timeout(caller), Backups.set_target(request))?;
+    with_worker_timeout(caller).set_backup_target(request).await?;
     Ok(Done::new(format!("Backup target {name} was added.")).go_to(page_of(List::BACKUP_TARGETS, &name)).object(name))
 }
 
@@ -145,9 +145,8 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = params.text("target")?;
     let old = find(caller, &name).await?.location.unwrap_or_default();
     let mut request = request(&name, old.clone(), params)?;
-    // A worker checks a new location, and other settings must be changeable while the target is unreachable.
-    request.location.take_if(|location| *location == old);
-    mdm_write!(with_worker_timeout(caller), Backups.set_target(request))?;
+    request.location = request.location.and_then(|new| changed_location(&old, new));
+    with_worker_timeout(caller).set_backup_target(request).await?;
     Ok(Done::new(format!("Backup target {name} was changed.")))
 }
 
@@ -155,7 +154,7 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let target = params.text("target")?;
     params.confirm(&target)?;
     let done = Done::new(format!("Backup target {target} was removed. Its backups stay where they are."));
-    mdm_write!(caller, Backups.remove_target(RemoveBackupTargetRequest { request: None, target }))?;
+    caller.remove_backup_target(RemoveBackupTargetRequest { request: None, target }).await?;
     Ok(done.go_to(List::BACKUPS.path()))
 }
 

@@ -1,6 +1,5 @@
 //! Actions that start and cancel backup jobs.
 
-use pflex_admin::mdm_write;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{BackupJob, BackupReference, CancelBackupJobRequest, CreateBackupRequest, RestoreBackupRequest};
 
@@ -113,12 +112,12 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
     let target = trimmed(params, "target");
     let full = params.flag("full")?;
     let request = CreateBackupRequest { target, sources, full, ..Default::default() };
-    started(mdm_write!(with_worker_timeout(caller), Backups.create(request)), "creates")
+    started(with_worker_timeout(caller).create_backup(request).await, "creates")
 }
 
 async fn create_metadata(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = CreateBackupRequest { target: trimmed(params, "target"), metadata: true, ..Default::default() };
-    started(mdm_write!(with_worker_timeout(caller), Backups.create(request)), "creates metadata")
+    started(with_worker_timeout(caller).create_backup(request).await, "creates metadata")
 }
 
 async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
@@ -130,23 +129,23 @@ async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     let pool = if in_place { String::new() } else { trimmed(params, "pool") };
     let request =
         RestoreBackupRequest { request: None, target, backup, names: names.collect(), pool, salvage, in_place };
-    started(mdm_write!(with_worker_timeout(caller), Backups.restore(request)), "restores")
+    started(with_worker_timeout(caller).restore_backup(request).await, "restores")
         .map_err(|error| error.at_if(tonic::Code::AlreadyExists, "names"))
 }
 
 async fn verify(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    started(mdm_write!(with_worker_timeout(caller), Backups.verify(reference(params)?)), "verifies")
+    started(with_worker_timeout(caller).verify_backup(reference(params)?).await, "verifies")
 }
 
 async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = reference(params)?;
     params.confirm(&request.backup)?;
-    started(mdm_write!(with_worker_timeout(caller), Backups.delete(request)), "deletes")
+    started(with_worker_timeout(caller).delete_backup(request).await, "deletes")
 }
 
 async fn cancel(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let job_id = params.number("job")?;
-    mdm_write!(caller, Backups.cancel_job(CancelBackupJobRequest { request: None, job_id }))?;
+    caller.cancel_backup_job(CancelBackupJobRequest { request: None, job_id }).await?;
     Ok(Done::new(format!("Job {job_id} was cancelled.")))
 }
 

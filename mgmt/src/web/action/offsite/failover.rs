@@ -1,6 +1,6 @@
 //! Actions that test a standby, and that change which cluster is the primary.
 
-use pflex_admin::{mdm_read, mdm_write};
+use pflex_admin::mdm_read;
 use pflex_proto::{
     grpc_error_status::split_remedy,
     pb::{
@@ -124,7 +124,7 @@ fn demotion_loss(replication: &Replication) -> String {
 async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let suffix = params.optional("suffix", ActionParams::text)?.unwrap_or_else(|| DEFAULT_SUFFIX.to_owned());
     let request = CloneStandbyRequest { request: None, name: params.text("replication")?, suffix };
-    let reply = mdm_write!(with_worker_timeout(caller), Replications.clone_standby(request))?;
+    let reply = with_worker_timeout(caller).clone_standby(request).await?;
     let objects: Vec<_> = reply.clones.into_iter().map(|clone| clone.name).collect();
     let age = formatting::duration(formatting::now_ms().saturating_sub(reply.recovery_point_at_ms));
     let text =
@@ -133,15 +133,14 @@ async fn clone_standby(Call { caller, params, .. }: Call<'_>) -> Result<Done, Ac
 }
 
 async fn switchover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
-    let Replication { name, peer, .. } =
-        mdm_write!(with_worker_timeout(caller), Replications.switchover(confirmed(params)?))?;
+    let Replication { name, peer, .. } = with_worker_timeout(caller).switchover(confirmed(params)?).await?;
     Ok(Done::new(format!("Replication {name} is switching over; peer {peer} becomes the primary.")))
 }
 
 async fn failover(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let request = confirmed(params)?;
     let name = request.name.clone();
-    let reply = mdm_write!(with_worker_timeout(caller), Replications.failover(request))?;
+    let reply = with_worker_timeout(caller).failover(request).await?;
     let age = match reply.recovery_point_at_ms {
         0 => "of unknown age".to_owned(),
         _ => format!("{} old", formatting::duration(reply.age_ms)),
@@ -154,7 +153,7 @@ async fn demote(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = confirmed(params)?.name;
     let discard_changes = params.flag("discard_changes")?;
     let request = DemoteRequest { request: None, name: name.clone(), discard_changes };
-    let reply = mdm_write!(with_worker_timeout(caller), Replications.demote(request)).map_err(|error| {
+    let reply = with_worker_timeout(caller).demote(request).await.map_err(|error| {
         if error.refusal_cause() != ErrorCause::Diverged {
             return ActionError::from(error);
         }

@@ -1,6 +1,5 @@
 //! Actions that pair this cluster with another one.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{
     AddPeerRequest, ChangePeerRequest, InvitePeerRequest, PeerSettings, PeerWorker, RemovePeerRequest,
 };
@@ -74,7 +73,7 @@ async fn invite(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = params.text("name")?;
     let valid_ms = params.optional("valid_for", ActionParams::duration_ms)?.unwrap_or(DEFAULT_VALID_MS);
     let request = InvitePeerRequest { request: None, peer: name.clone(), settings: settings(params), valid_ms };
-    let token = mdm_write!(caller, Replications.invite_peer(request))?.token;
+    let token = caller.invite_peer(request).await?.token;
     let valid = formatting::duration(valid_ms);
     let text = format!("Add a peer with this token on the other cluster within {valid}. It is not shown again.");
     Ok(Done::new(text).token(token).go_to(page_of(List::PEERS, &name)).object(name))
@@ -87,7 +86,7 @@ async fn add(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError>
         return Err(ActionError::missing("token"));
     }
     let request = AddPeerRequest { request: None, peer: name.clone(), settings: settings(params), token };
-    mdm_write!(caller, Replications.add_peer(request))?;
+    caller.add_peer(request).await?;
     Ok(Done::new(format!("Peer {name} was added; a worker now completes the pairing."))
         .go_to(page_of(List::PEERS, &name)))
 }
@@ -96,7 +95,7 @@ async fn change(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let peer = params.text("peer")?;
     let done = Done::new(format!("Peer {peer} was changed."));
     let request = ChangePeerRequest { request: None, peer, settings: settings(params) };
-    mdm_write!(caller, Replications.change_peer(request))?;
+    caller.change_peer(request).await?;
     Ok(done)
 }
 
@@ -104,7 +103,7 @@ async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let peer = params.text("peer")?;
     params.confirm(&peer)?;
     let done = Done::new(format!("Peer {peer} was removed.")).go_to(List::REPLICATIONS.path());
-    mdm_write!(caller, Replications.remove_peer(RemovePeerRequest { request: None, peer }))?;
+    caller.remove_peer(RemovePeerRequest { request: None, peer }).await?;
     Ok(done)
 }
 

@@ -1,6 +1,5 @@
 //! Actions that create, change and delete replications.
 
-use pflex_admin::mdm_write;
 use pflex_proto::pb::{
     ChangeReplicationRequest, CreateReplicationRequest, ReplicationReference, ReplicationRole, VolumeToReplicate,
 };
@@ -113,7 +112,7 @@ async fn create(Call { caller, params, .. }: Call<'_>, field: &str) -> Result<Do
         rpo_ms: params.optional("rpo", ActionParams::duration_ms)?.unwrap_or(DEFAULT_RPO_MS),
         bandwidth_limit: params.optional("bandwidth", ActionParams::rate)?.unwrap_or(0),
     };
-    let peer = mdm_write!(caller, Replications.create(request))?.peer;
+    let peer = caller.create_replication(request).await?.peer;
     let text = format!("Replication {name} was created. Peer {peer} has a standby copy after the initial sync.");
     Ok(Done::new(text).go_to(page_of(List::REPLICATIONS, &name)).object(name))
 }
@@ -137,7 +136,7 @@ async fn set_paused(call: Call<'_>, paused: bool) -> Result<Done, ActionError> {
 
 async fn apply(call: Call<'_>, change: ChangeReplicationRequest, verb: &str) -> Result<Done, ActionError> {
     let request = ChangeReplicationRequest { name: call.params.text("replication")?, ..change };
-    let name = mdm_write!(call.caller, Replications.change(request))?.name;
+    let name = call.caller.change_replication(request).await?.name;
     Ok(Done::new(format!("Replication {name} was {verb}.")))
 }
 
@@ -150,7 +149,7 @@ async fn delete(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionErr
     let name = params.text("replication")?;
     params.confirm(&name)?;
     let done = Done::new(format!("Replication {name} was deleted. Its volumes are kept."));
-    mdm_write!(caller, Replications.delete(ReplicationReference { request: None, name }))?;
+    caller.delete_replication(ReplicationReference { request: None, name }).await?;
     Ok(done)
 }
 

@@ -1,8 +1,17 @@
-//! The API keys that a change of their user affects.
+//! Users and their API keys.
 
 use pflex_proto::pb::{KeyRow, ListKeysRequest, UserRole};
 
 use crate::{Admin, MdmError, mdm_read};
+
+operations! {
+    create_user = Users.create_user(CreateUserRequest) -> UserRow;
+    change_user = Users.change_user(ChangeUserRequest) -> UserRow;
+    delete_user = Users.delete_user(DeleteUserRequest) -> DeleteUserReply;
+    create_key = Users.create_key(CreateKeyRequest) -> CreateKeyReply;
+    delete_key = Users.delete_key(DeleteKeyRequest) -> DeleteKeyReply;
+    set_access = Users.set_access(SetAccessRequest) -> SetAccessReply;
+}
 
 /// What is about to happen to a user.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
