@@ -85,7 +85,7 @@ fn no_front_end_calls_a_changing_method() {
 fn a_planted_call_is_found_in_each_form() {
     let methods = changing_methods();
     for (source, method) in [
-        ("mdm_write!(admin, Admin.delete_volume(request))", "Admin.delete_volume"),
+        ("mdm_read!(admin, Admin.delete_volume(request))", "Admin.delete_volume"),
         ("mdm_read!(session, what, fresh, Cluster.add_node(request))", "Cluster.add_node"),
         ("mdm.call(timeouts, rpc::Snapshots::restore, &request)", "Snapshots.restore"),
         ("let mut client = ClusterClient::new(channel);\nclient.recover(request)", "Cluster.recover"),

@@ -7,7 +7,6 @@ use opentelemetry_proto::tonic::collector::logs::v1::{
     ExportLogsServiceRequest, ExportLogsServiceResponse,
     logs_service_server::{LogsService, LogsServiceServer},
 };
-use pflex_admin::mdm_write;
 use pflex_common::net::{TlsContext, incoming};
 use pflex_proto::pb::{EntityKind, SetLabelsRequest};
 use tonic::{Request, Response, Status};
@@ -58,7 +57,7 @@ async fn events_older_than_one_reply_are_listed_and_paged() {
     let label = async |n: u32| {
         let labels = [("run".to_owned(), n.to_string())].into();
         let request = SetLabelsRequest { request: None, kind: EntityKind::Volume.into(), name: "demo".into(), labels };
-        mdm_write!(admin, Properties.set_labels(request)).map(drop)
+        admin.set_labels(request).await.map(drop)
     };
     stream::iter(0..4_200).map(label).buffer_unordered(16).try_collect::<()>().await.unwrap();
 

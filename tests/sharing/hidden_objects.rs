@@ -8,6 +8,7 @@ fn commands_that_judge_the_whole_cluster_refuse_a_projects_key() {
     let cluster = Cluster::start();
     let shop = Team::create(&cluster, "shop");
     shop.refused(&format!("up --dir {}", cluster.dir().display()), 5, "unset PFLEX_TOKEN");
+    assert_eq!(shop.ok("sds list -o json").trim(), "[]");
     cluster.kill("sds1");
     for words in ["cluster upgrade-check", "device convert --all --yes", "volume rotate-key --all --key-file keys"] {
         shop.refused(words, 5, "unset PFLEX_TOKEN");

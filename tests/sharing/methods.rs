@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use pflex_proto::{
     auth::rules::{RequiredAccess, Rule},
     dry_run_path_prefix::PREFIX,
+    grpc_error_status::PARTIAL,
     pb,
     rpc::Raw,
 };
@@ -134,7 +135,11 @@ async fn call(channel: &Channel, key: &str, path: &str, request: Vec<u8>) -> Res
     let mut request = Request::new(request.into());
     request.metadata_mut().insert("authorization", format!("Bearer {key}").parse().unwrap());
     grpc.ready().await.unwrap();
-    let mut replies = grpc.server_streaming(request, path.parse().unwrap(), Raw).await?.into_inner();
+    let response = grpc.server_streaming(request, path.parse().unwrap(), Raw).await?;
+    // The reply of a dry run is empty, and so hides nothing.
+    let is_marked = response.metadata().get(PARTIAL).is_some_and(|project| project == "shop");
+    assert!(is_marked || path.starts_with(PREFIX), "the reply of {path} does not say that it is partial");
+    let mut replies = response.into_inner();
     let mut all = Vec::new();
     while let Some(reply) = replies.message().await? {
         all.extend(reply);

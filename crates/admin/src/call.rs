@@ -92,17 +92,6 @@ impl Admin {
         rpc::decode(self.read_encoded(method.path, request.encode_to_vec().into()).await?).map_err(refused)
     }
 
-    /// See [`mdm_write!`](crate::mdm_write).
-    #[cfg(feature = "testing")]
-    pub async fn write_unguarded<In: Message + Clone, Out: Message + Default>(
-        &self,
-        method: Method<In, Out>,
-        request: In,
-        id_field: fn(&mut In) -> &mut Option<RequestId>,
-    ) -> Result<Out, MdmError> {
-        self.write(method, request, id_field).await
-    }
-
     /// Serves `write_once!`. Private to the crate, so that no front end can bypass an operation.
     pub(crate) async fn write<In: Message + Clone, Out: Message + Default>(
         &self,

@@ -55,16 +55,6 @@ macro_rules! mdm_read {
     };
 }
 
-/// For tests: calls a changing method without its operation's guards, as in
-/// `mdm_write!(admin, Admin.create_volume(request))`.
-#[cfg(feature = "testing")]
-#[macro_export]
-macro_rules! mdm_write {
-    ($admin:expr, $service:ident . $method:ident ($request:expr)) => {
-        $admin.write_unguarded($crate::rpc::$service::$method, $request, |it| &mut it.request).await
-    };
-}
-
 /// Returns all rows of a paged list of the `Lists` service: `mdm_list!(admin, sds(ListRequest::default()))`.
 #[macro_export]
 macro_rules! mdm_list {
