@@ -221,6 +221,8 @@ impl feature::Invariants {
 
     /// Returns the staging volume of the backup that the current command has restored into `volume`, if any.
     fn restored_in_place(&self, volume: &Volume) -> Option<&Volume> {
+        // The end of a recovery also raises heads and removes staging volumes, but finishes no job.
+        self.backups.jobs().changes().find(|(.., now)| now.is_none())?;
         self.volumes
             .changes()
             .find(|(id, before, _)| *id == volume.id && before.is_some_and(|it| it.head != volume.head))?;
