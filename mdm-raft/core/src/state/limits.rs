@@ -34,6 +34,8 @@ pub const MAX_SNAPSHOTS_PER_VOLUME: usize = 126;
 pub const MAX_TREE_VOLUMES: usize = 1_024;
 /// Volumes in one snapshot barrier.
 pub const MAX_BARRIER_VOLUMES: usize = 1_024;
+/// Concurrent volume moves. They share each device's copy capacity, so more would not finish sooner.
+pub const MAX_CONCURRENT_MOVES: usize = 16;
 /// Snapshot schedules. Each is checked every second.
 pub const MAX_POLICIES: usize = 256;
 /// Retention levels of one schedule, such as hours, days, weeks, months and years.
@@ -160,8 +162,21 @@ pub const MAX_PROJECT_PROTECTION_MS: u64 = 30 * 86_400_000;
 
 /// Maximum number of unexpired join tokens of one project, so that no project can fill their table.
 pub const MAX_PROJECT_JOIN_TOKENS: usize = MAX_JOIN_TOKENS / 4;
-/// Likewise for the unfinished backup jobs, above which a project's credential starts no more.
-pub const MAX_PROJECT_BACKUP_JOBS: usize = MAX_BACKUP_JOBS / 4;
+
+/// Returns how many rows of another table one project may cause, given the table's limit.
+pub fn share_of(limit: usize) -> usize {
+    #[cfg(test)]
+    if HAS_TINY_SHARES.get() {
+        return if limit == MAX_VOLUMES { 16 } else { 2 };
+    }
+    limit / 4
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Lets a short test reach every share.
+    pub(super) static HAS_TINY_SHARES: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
 
 /// Maximum number of user accounts.
 pub const MAX_USERS: usize = 1_024;

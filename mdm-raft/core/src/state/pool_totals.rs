@@ -8,6 +8,7 @@ use pflex_proto::ids::{DeviceId, PoolId};
 
 use super::{
     State,
+    kept_bytes::KeptBytes,
     model::{Device, Pg, Volume},
     rebuild::missing_replicas::MissingReplicas,
 };
@@ -19,8 +20,10 @@ pub(super) struct PoolTotals {
     pub(super) capacity: BTreeMap<PoolId, u64>,
     /// The total size of the pool's writable volumes.
     pub(super) provisioned: BTreeMap<PoolId, u64>,
-    /// What counts against each project's quota.
+    /// The total size of each project's writable volumes.
     pub(super) projects: BTreeMap<String, u64>,
+    /// What else counts against the quotas.
+    pub(super) kept: KeptBytes,
     /// The number of volume trees with snapshot layers in each pool.
     pub(super) trees: BTreeMap<PoolId, u64>,
     /// Each pool's replicas that are not in sync.
@@ -34,7 +37,7 @@ pub(super) struct PoolTotals {
 impl PoolTotals {
     /// Computes the per-pool totals from the full tables of the MDM state.
     pub(super) fn compute(state: &State) -> Self {
-        let mut sums = Self::default();
+        let mut sums = Self { kept: KeptBytes::compute(&state.volumes), ..Self::default() };
         for (pool, bytes) in state.devices.values().filter_map(capacity) {
             add(&mut sums.capacity, pool, bytes);
         }
@@ -114,6 +117,8 @@ impl State {
             update_total(&mut self.totals.provisioned, bytes(before), bytes(now));
             update_total(&mut self.totals.projects, before.and_then(charge), now.and_then(charge));
         }
+        let changed = self.volumes.changes().flat_map(|(_, before, now)| [before, now]).flatten();
+        self.totals.kept.update(&self.volumes, changed);
         for (_, before, now) in self.trees.changes() {
             let one = |row: Option<&super::model::VolumeTree>| row.map(|row| (row.pool, 1));
             update_total(&mut self.totals.trees, one(before), one(now));

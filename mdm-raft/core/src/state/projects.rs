@@ -115,8 +115,13 @@ impl feature::Projects {
     /// Returns what a project has, without visiting its volumes. No two projects' names have the same checksum.
     pub fn usage(&self, project: &str) -> ProjectUsage {
         let count = |tag: fn(Checksum) -> Tag| self.volumes.tagged(tag(Checksum::of(project))).len();
-        let bytes = self.totals.projects.get(project).copied().unwrap_or(0);
+        let bytes = self.totals.projects.get(project).copied().unwrap_or(0) + self.kept_bytes(project);
         ProjectUsage { bytes, volumes: count(Tag::VolumeOf), snapshots: count(Tag::ProjectSnapshot) }
+    }
+
+    /// Returns the part of a project's usage that is not the size of a writable volume. Release 0.6.0 charges none.
+    pub(super) fn kept_bytes(&self, project: &str) -> u64 {
+        if self.has_boundary_rules() { self.totals.kept.of(project) } else { 0 }
     }
 }
 

@@ -35,6 +35,10 @@ pub enum Tag {
     VolumeOf(Checksum),
     /// A user's snapshot of this project.
     ProjectSnapshot(Checksum),
+    /// An internal volume, a client, a session or an audit event of this project.
+    ChargedTo(Checksum),
+    /// An internal snapshot or staging volume of this volume.
+    InternalOf(VolumeId),
     /// A mapping to this client.
     MappedTo(SdcId),
     /// A tree that a volume move copies from.
@@ -81,7 +85,10 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Tag> {
         tags.push(tag(Checksum::of(&volume.project)));
     }
     match volume.snapshot_of {
-        _ if volume.is_internal() => tags.push(Tag::InternalIn(volume.pool)),
+        origin if volume.is_internal() => {
+            tags.push(Tag::InternalIn(volume.pool));
+            tags.extend(origin.map(Tag::InternalOf).into_iter().chain(charged_to(&volume.project)));
+        }
         None => tags.extend([Tag::VolumeIn(volume.pool), Tag::Size(volume.size)]),
         Some(origin) => {
             tags.extend([Tag::SnapshotIn(volume.pool), Tag::Size(volume.size), Tag::Snapshot, Tag::SnapshotOf(origin)]);
@@ -92,6 +99,10 @@ pub(super) fn of_volume(volume: &Volume) -> Vec<Tag> {
         }
     }
     tags
+}
+
+pub(super) fn charged_to(project: &str) -> Option<Tag> {
+    (!project.is_empty()).then(|| Tag::ChargedTo(Checksum::of(project)))
 }
 
 pub(super) fn of_tree(tree: &VolumeTree) -> Vec<Tag> {
@@ -111,6 +122,7 @@ pub(super) fn of_event(event: &Event) -> Vec<Tag> {
     let mut tags: Vec<_> = objects.map(|object| Tag::About(Checksum::of(object))).collect();
     tags.extend((event.severity >= Severity::Warning).then_some(Tag::Warning));
     tags.extend((event.kind == "pg.promote").then_some(Tag::Promotion));
+    tags.extend(charged_to(&event.project));
     tags
 }
 

@@ -1,7 +1,7 @@
 //! Queries that the tables answer from their indexes (`tag`). Each costs as much as its result, however large the
 //! cluster is, and returns rows in id order unless it says otherwise.
 
-use std::ops::Bound;
+use std::{borrow::Cow, ops::Bound};
 
 use pflex_proto::ids::{ByteCount, PoolId, Revision, SdcId, TokenId, VolumeId};
 
@@ -151,5 +151,17 @@ impl State {
         let object = object.map(str::to_owned);
         candidates
             .filter(move |it| it.severity >= least && object.as_ref().is_none_or(|of| it.for_object(of).is_some()))
+    }
+
+    /// Like [`Self::find_events`], for what a project sees of each event.
+    pub fn find_events_of<'a>(
+        &'a self,
+        project: &'a str,
+        revisions: (Revision, Revision),
+        least: Severity,
+        object: Option<&'a str>,
+    ) -> impl Iterator<Item = Cow<'a, Event>> + use<'a> {
+        let seen = self.find_events(revisions, least, object).filter_map(move |event| event.for_project(project));
+        seen.filter(move |it| it.severity >= least && object.is_none_or(|of| it.for_object(of).is_some()))
     }
 }

@@ -39,6 +39,11 @@ impl<R: Row> Tracked<R> {
         self.rows.get(&key)
     }
 
+    /// Returns the row with this key as it was before the current command.
+    pub(super) fn get_before(&self, key: R::Key) -> Option<&R> {
+        self.before.get(&key).map_or_else(|| self.get(key), Option::as_ref)
+    }
+
     /// Returns whether this table of the MDM state has a row with this key.
     pub fn contains(&self, key: R::Key) -> bool {
         self.rows.contains_key(&key)

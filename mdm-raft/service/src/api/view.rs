@@ -1,10 +1,12 @@
 //! The state as one caller may see it.
 
+use std::borrow::Cow;
+
 use pflex_mdm_core::state::{
     Scope, State,
-    model::{Domain, Entity, JoinToken, Policy, Pool, Project, Properties, Sdc, Sds, Volume},
+    model::{Domain, Entity, Event, JoinToken, Policy, Pool, Project, Properties, Sdc, Sds, Severity, Volume},
 };
-use pflex_proto::pb::EntityKind;
+use pflex_proto::{ids::Revision, pb::EntityKind};
 
 /// Lists and finds only the objects in a caller's scope.
 #[derive(Clone, Copy)]
@@ -92,6 +94,19 @@ impl<'a> View<'a> {
 
     pub(super) fn join_tokens(self) -> impl Iterator<Item = &'a JoinToken> {
         self.state.auth().all_join_tokens().filter(move |token| self.sees(&token.project))
+    }
+
+    /// Returns the events between two revisions, newest first. Of an event about several objects, a project sees its part.
+    pub(super) fn events(
+        self,
+        revisions: (Revision, Revision),
+        least: Severity,
+        object: Option<&'a str>,
+    ) -> Box<dyn Iterator<Item = Cow<'a, Event>> + 'a> {
+        match self.scope {
+            Scope::Cluster => Box::new(self.state.find_events(revisions, least, object).map(Cow::Borrowed)),
+            Scope::Project(project) => Box::new(self.state.find_events_of(project, revisions, least, object)),
+        }
     }
 
     pub(super) fn projects(self) -> impl Iterator<Item = &'a Project> {

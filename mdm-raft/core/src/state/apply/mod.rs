@@ -61,11 +61,12 @@ struct CommandRejection {
     object: String,
     what: String,
     cause: ErrorCause,
+    discreet: Option<Box<projects::Discreet>>,
 }
 
 impl CommandRejection {
     fn new(code: ErrorCode, object: impl Into<String>, what: impl Into<String>) -> Self {
-        Self { code, object: object.into(), what: what.into(), cause: ErrorCause::Unspecified }
+        Self { code, object: object.into(), what: what.into(), cause: ErrorCause::Unspecified, discreet: None }
     }
 
     fn because(self, cause: ErrorCause) -> Self {
@@ -123,7 +124,9 @@ impl State {
         self.update_derived_state(context);
         if cfg!(debug_assertions) {
             let held = pflex_base::scan_probe::unrecorded(|| {
-                self.invariants().check_step().and_then(|()| self.invariants().check())
+                self.invariants().check_step()?;
+                self.invariants().check()?;
+                self.invariants().check_projects(Some(command))
             });
             assert!(held.is_ok(), "Raft log entry {revision} broke an invariant: {}", held.err().unwrap_or_default());
         }
@@ -140,6 +143,7 @@ impl State {
         self.drop_orphaned_properties();
         self.projects_mut().add_missing();
         self.refresh_names();
+        self.cut_links_between_projects();
         self.replications_mut().repair_replications_after_recovery();
         self.replications_mut().advance_standbys();
         self.backups.follow(&self.sdcs, &self.policies, &self.volumes);
@@ -173,7 +177,7 @@ impl State {
                     !self.has_effects(),
                     "internal error: a refused command changed the MDM state: {refusal:?}"
                 );
-                refusal.into_answer()
+                self.projects().refusal_for(&command.project, refusal).into_answer()
             }
         };
         Outcome::new(context.revision, answer)

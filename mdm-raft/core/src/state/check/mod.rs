@@ -27,6 +27,7 @@ macro_rules! hold {
 // These invariant checks are declared after the `hold!` macro, which they use.
 mod backup_invariants;
 mod erasure_invariants;
+mod projects;
 mod replication_invariants;
 mod snapshot_invariants;
 mod transition_invariants;
@@ -129,6 +130,7 @@ impl feature::Invariants {
 
     fn check_indexes(&self) -> Result<(), String> {
         hold!(self.volumes.has_correct_index(), "the index of volumes differs from the table");
+        hold!(self.sdcs.has_correct_index(), "the index of clients differs from the table");
         hold!(self.trees.has_correct_index(), "the index of trees differs from the table");
         hold!(self.mappings.has_correct_index(), "the index of mappings differs from the table");
         hold!(self.properties.has_correct_index(), "the index of properties differs from the table");

@@ -1,5 +1,7 @@
 //! Audit events: who changed what and when, and what failed.
 
+use std::borrow::Cow;
+
 use pflex_proto::ids::{LogTime, Revision};
 
 pflex_proto::spelled! {
@@ -17,6 +19,9 @@ pflex_proto::spelled! {
 
 /// The kind of the event that records a grace.
 pub const GRACE_EVENT: &str = "grace.end";
+
+/// The most parts that the text of a project's view lists.
+const MAX_LISTED: usize = 8;
 
 /// The audit record of a command that changed the state. There is at most one per revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,6 +57,10 @@ pub struct EventPart {
     pub object: String,
     /// What happened to this object of a multi-object audit event, in one sentence.
     pub what: String,
+    /// The project that sees this part, though not the whole event; empty if none.
+    pub project: String,
+    /// The severity for that project.
+    pub severity: Severity,
 }
 
 /// A view of an audit event, restricted to one object.
@@ -68,6 +77,23 @@ pub struct ObjectEvent<'a> {
 }
 
 impl Event {
+    /// Returns what a project sees of this event: all, its own parts, or nothing.
+    pub fn for_project(&self, project: &str) -> Option<Cow<'_, Self>> {
+        if self.project == project {
+            return Some(Cow::Borrowed(self));
+        }
+        let own: Vec<_> = self.parts.iter().filter(|part| part.project == project).cloned().collect();
+        let severity = own.iter().map(|part| part.severity).max().filter(|_| !project.is_empty())?;
+        let mut texts: Vec<_> = own.iter().take(MAX_LISTED).map(|it| format!("{} {}", it.object, it.what)).collect();
+        texts.extend((own.len() > MAX_LISTED).then(|| format!("and {} more", own.len() - MAX_LISTED)));
+        let (kind, object, what) = match own.as_slice() {
+            [only] => (only.kind.clone(), only.object.clone(), only.what.clone()),
+            _ => (self.kind.clone(), self.object.clone(), texts.join("; ")),
+        };
+        let who = self.who.clone();
+        Some(Cow::Owned(Self { severity, kind, object, what, who, parts: own, project: project.to_owned(), ..*self }))
+    }
+
     /// Returns the part of this audit event that concerns `object`, if any.
     pub fn for_object(&self, object: &str) -> Option<ObjectEvent<'_>> {
         let (kind, what) = if self.object == object {

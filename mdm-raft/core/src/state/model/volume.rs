@@ -94,7 +94,7 @@ impl Volume {
         if self.frozen { 0 } else { self.size.get() }
     }
 
-    /// Returns what counts against the project's quota. A copy that will replace an existing volume does not.
+    /// Returns what counts against the project's quota, apart from what `kept_bytes` adds for standbys and copies.
     pub fn quota_bytes(&self) -> u64 {
         if self.snapshot_of.is_some() && self.is_internal() { 0 } else { self.provisioned_bytes() }
     }

@@ -16,7 +16,7 @@ use super::missing_replicas::MissingReplicas;
 use crate::state::{
     MoveSuspension, RebuildOutlook, feature,
     limits::{MAX_JOB_REASON_BYTES, MAX_JOBS_KEPT},
-    model::{Device, Event, EventPart, Job, JobId, JobKind, JobState, Moment, Pg, Pool},
+    model::{Device, Event, EventPart, Job, JobId, JobKind, JobState, Moment, Pg, Pool, Severity},
     rows::config::ConfigRow,
 };
 
@@ -260,8 +260,13 @@ impl feature::Rebuild {
 
     /// Opens, advances or finishes a job. Returns an audit event part if the job was opened or finished.
     fn update_job(&mut self, pool: PoolId, name: &str, kind: JobKind, done: u64, now: Moment) -> Option<EventPart> {
-        let part =
-            |what: &str, told| EventPart { kind: format!("{kind}.{what}"), object: format!("pool {name}"), what: told };
+        let part = |what: &str, told| EventPart {
+            kind: format!("{kind}.{what}"),
+            object: format!("pool {name}"),
+            what: told,
+            project: String::new(),
+            severity: Severity::Info,
+        };
         let open = self.open_job(pool, kind).cloned();
         match (open, self.work_left(pool, kind)) {
             (None, None) => None,

@@ -239,6 +239,7 @@ impl State {
         let wall_ms = wall_seconds.saturating_mul(1_000);
         state.rebuild_mut().update_jobs(Moment { revision, at, wall_ms });
         state.invariants().check().map_err(RestoreError::Inconsistent)?;
+        debug_assert_eq!(state.invariants().check_projects(None), Ok(()));
         Ok(RestoredState {
             state,
             revision: position.revision,

@@ -10,11 +10,19 @@ use super::{
 };
 use crate::{
     command::Outcome,
-    state::model::{Session, StoredOutcome, UserId},
+    state::{
+        Tag,
+        model::{Session, StoredOutcome, UserId},
+        tag,
+    },
 };
 
 impl Row for Session {
     keyed!(Sessions, ClientId, |row| row.client);
+
+    fn tags(&self) -> Vec<Tag> {
+        Vec::from_iter(tag::charged_to(&self.project))
+    }
 
     fn is_bookkeeping(_: Self::Key) -> bool {
         true

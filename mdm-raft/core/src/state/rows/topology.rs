@@ -25,6 +25,7 @@ use crate::state::{
         OutOfSpaceBackoff, PlacementProblem, Pool, PoolScrub, Registration, ScrubFindings, Sdc, Sds, Thresholds,
         WritePolicy,
     },
+    tag,
     tag::Tag,
 };
 
@@ -363,6 +364,10 @@ impl Row for Device {
 
 impl Row for Sdc {
     keyed!(SdcClients, SdcId, |row| row.id);
+
+    fn tags(&self) -> Vec<Tag> {
+        Vec::from_iter(tag::charged_to(&self.project))
+    }
 
     fn encode(&self) -> Vec<u8> {
         encode_value(&proto::Sdc {

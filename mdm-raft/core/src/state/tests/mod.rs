@@ -9,6 +9,7 @@ mod invariant_checks;
 mod nvme;
 mod nvme_options;
 mod pg;
+mod projects;
 mod random_commands;
 mod rebuild;
 mod recovery;

@@ -58,10 +58,9 @@ impl InsightService {
                 || [&it.object, &it.what, &it.who, &it.severity].iter().any(|it| it.to_lowercase().contains(&text))
         };
         let find = |view: View<'_>| {
-            let found =
-                view.state().find_events(revisions, least, Some(request.object.as_str()).filter(|it| !it.is_empty()));
-            let found = found.filter(|event| view.sees(&event.project) && times.contains(&event.at_wall_ms));
-            let mut newest = found.map(|event| event_message(event, &request.object)).filter(has_text);
+            let found = view.events(revisions, least, Some(request.object.as_str()).filter(|it| !it.is_empty()));
+            let found = found.filter(|event| times.contains(&event.at_wall_ms));
+            let mut newest = found.map(|event| event_message(&event, &request.object)).filter(has_text);
             (newest.by_ref().take(limit).collect::<Vec<_>>(), newest.next().is_some())
         };
         let (revision, (mut events, more)) = call.view_copy(request.stale, find).await?;

@@ -3,21 +3,21 @@
 //! IO tokens, health samples and exactly-once sessions produce no events. IO tokens have their
 //! own hash-chained record, samples are a record themselves, and the others are routine.
 
+mod audience;
 pub(super) mod object_names;
 mod recovery;
 mod replicas;
 
 use object_names::counted;
-use pflex_proto::{ids::ClientId, pb::EntityKind};
+use pflex_proto::ids::{ClientId, Revision};
 
 use super::{Accounts, Context, Effect, done, validate};
 use crate::{
     command::{Body, Command, proto},
     state::{
-        PgState, feature,
+        Checksum, PgState, Tag, feature,
         limits::MAX_EVENTS,
-        model::{Entity, Event, EventPart, GRACE_EVENT, Severity},
-        projects::common_project,
+        model::{Event, GRACE_EVENT, Severity},
     },
 };
 
@@ -35,8 +35,11 @@ pub(super) struct AuditEvent {
     /// Who caused the event. If an API client sent the command, the name of its exactly-once session replaces this.
     pub(super) who: String,
     pub(super) severity: Severity,
-    pub(super) parts: Vec<EventPart>,
-    pub(super) project: String,
+    pub(super) parts: Vec<Self>,
+    /// Otherwise only the parts are stored that a project sees in place of the event.
+    pub(super) keeps_all_parts: bool,
+    /// The project that sees the event, or empty for none. `None` leaves that to the event's object.
+    pub(super) project: Option<String>,
 }
 
 impl AuditEvent {
@@ -50,7 +53,8 @@ impl AuditEvent {
             who: LEADER.to_owned(),
             severity: Severity::Info,
             parts: Vec::new(),
-            project: String::new(),
+            keeps_all_parts: true,
+            project: None,
         }
     }
 
@@ -65,16 +69,16 @@ impl AuditEvent {
         if audit_events.len() > MAX_LISTED {
             texts.push(format!("and {} more", audit_events.len() - MAX_LISTED));
         }
-        let part = |Self { kind, object, what, .. }| EventPart { kind: kind.to_owned(), object, what };
         let what = texts.join("; ");
-        Self {
-            parts: audit_events.into_iter().map(part).collect(),
-            ..Self::new(kind, "cluster", what).with_severity(severity)
-        }
+        Self { parts: audit_events, ..Self::new(kind, "cluster", what).with_severity(severity) }
     }
 
     pub(super) fn by(self, who: impl Into<String>) -> Self {
         Self { who: who.into(), ..self }
+    }
+
+    pub(super) fn for_project(self, project: &str) -> Self {
+        Self { project: Some(project.to_owned()), ..self }
     }
 
     pub(super) fn with_severity(self, severity: Severity) -> Self {
@@ -89,12 +93,17 @@ impl feature::Audit {
         if !self.has_effects() && !matches!(body, Body::ConfirmOff(_)) {
             return;
         }
-        let Some(mut audit_event) = self.audit_event(body) else { return };
+        let Some(audit_event) = self.audit_event(body) else { return };
+        let project = match command.project.as_str() {
+            "" if self.projects().has_boundary_rules() => self.audience_of(&audit_event),
+            "" => self.audience_by_changes(&audit_event),
+            project => project.to_owned(),
+        };
+        let discreet = self.projects().body_for(&project, body).and_then(|body| self.audit_event(&body));
+        let mut audit_event = discreet.unwrap_or(audit_event).for_project(&project);
         if let Some(session) = self.sessions.get(ClientId(command.client_id)) {
             audit_event.who.clone_from(&session.name);
         }
-        audit_event.project =
-            if command.project.is_empty() { self.project_of(&audit_event) } else { command.project.clone() };
         if let Some((groups, severity)) = self.summarize_pg_changes() {
             audit_event.what = format!("{}; {groups}", audit_event.what);
             audit_event.severity = audit_event.severity.max(severity);
@@ -111,11 +120,14 @@ impl feature::Audit {
         };
         let what = validate::text("event", "text", &event.what)?;
         let who = event.who.as_deref().unwrap_or(LEADER);
-        self.put_event(context, AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning));
+        let warning = AuditEvent::new(kind, &event.object, what).by(who).with_severity(Severity::Warning);
+        self.put_event(context, if self.is_shared_client(&event.object) { warning.for_project("") } else { warning });
         done(0_u64)
     }
 
     pub(super) fn put_event(&mut self, context: Context, audit_event: AuditEvent) {
+        let project = audit_event.project.clone().unwrap_or_else(|| self.audience_of(&audit_event));
+        let parts = self.stored_parts(&audit_event, &project);
         self.put(Event {
             revision: context.revision,
             at: context.log_time,
@@ -125,27 +137,20 @@ impl feature::Audit {
             object: audit_event.object,
             what: audit_event.what,
             who: audit_event.who,
-            parts: audit_event.parts,
-            project: audit_event.project,
+            parts,
+            project: project.clone(),
         });
         while self.events.len() > MAX_EVENTS {
-            let Some(oldest) = self.events.values().next().map(|event| event.revision) else { return };
+            let Some(oldest) = self.event_to_forget(&project) else { return };
             self.remove::<Event>(oldest);
         }
     }
 
-    /// Returns the project that sees an event which it did not cause: the one that owns all that was changed.
-    fn project_of(&self, event: &AuditEvent) -> String {
-        let noun = event.kind.split('.').next().unwrap_or_default();
-        if self.projects.is_empty() || !["volume", "snapshot", "schedule", "backup", "label"].contains(&noun) {
-            return String::new();
-        }
-        let volumes = self.volumes.changes().filter_map(|(_, before, now)| Some(now.or(before)?.project.as_str()));
-        let jobs = self.backups.jobs().changes().filter_map(|(_, before, now)| Some(now.or(before)?.project.as_str()));
-        let mapped = self.mappings.changes().map(|((id, _), ..)| Entity { kind: EntityKind::Volume, id: id.get() });
-        let schedules = self.policies.changes().map(|(id, ..)| Entity { kind: EntityKind::Schedule, id: id.0 });
-        let others = mapped.chain(schedules).chain(self.properties.changes().map(|(of, ..)| of));
-        common_project(volumes.chain(jobs).chain(others.map(|entity| self.projects().owner_of(entity))))
+    /// Returns the event that leaves the full table for a further one of `project`, which may be empty.
+    fn event_to_forget(&self, project: &str) -> Option<Revision> {
+        let mut own = self.events.tagged(Tag::ChargedTo(Checksum::of(project)));
+        let drops_own = self.projects().drops_own_rows(project, own.len(), MAX_EVENTS);
+        if drops_own { own.next() } else { self.events.values().next() }.map(|event| event.revision)
     }
 
     /// Summarizes the PG configuration changes of the current command, or returns `None` if there are none.

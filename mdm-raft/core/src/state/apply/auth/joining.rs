@@ -6,7 +6,7 @@ use pflex_proto::ids::{LogTime, MdmId, StoreUuid};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
-        apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, validate},
+        apply::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, projects::Shared, validate},
         auth::joining::JoinApplicant,
         feature,
         limits::{MAX_JOIN_TOKEN_MS, MAX_JOIN_TOKENS, MAX_MDM_IDS, MAX_PROJECT_JOIN_TOKENS, MAX_TEXT_BYTES},
@@ -218,7 +218,9 @@ impl feature::Auth {
             let fault_set = token.fault_set.clone();
             self.topology_mut().create_sds(&proto::CreateSds { name, domain, fault_set, if_not_exists })
         } else {
-            self.topology_mut().create_sdc(&proto::CreateSdc { name, if_not_exists })
+            self.check_may_join_project(&name, join, &token.project)?;
+            let answer = self.topology_mut().create_sdc(&proto::CreateSdc { name, if_not_exists });
+            answer.map_err(|refusal| self.projects().refusal_for(&token.project, refusal))
         };
         match answer {
             Ok(Answer::Created(created)) => {
@@ -238,6 +240,14 @@ impl feature::Auth {
             }
             Err(refusal) => Err(refusal),
         }
+    }
+
+    /// A join is not confined to the project of its token, so `authorize` does not see it.
+    fn check_may_join_project(&self, name: &str, join: &proto::Join, project: &str) -> Result<(), CommandRejection> {
+        if join.takes_over && !project.is_empty() && self.projects().has_boundary_rules() {
+            self.check_same_project(ProcessRole::Sdc, name, project)?;
+        }
+        self.projects().check_share(project, Shared::Clients, usize::from(self.sdc_by_name(name).is_none()))
     }
 
     /// Admits a web console. If the join token names an existing console, that one is replaced and its certificate

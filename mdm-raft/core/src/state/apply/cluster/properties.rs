@@ -11,7 +11,7 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, topology::in_use, validate},
         feature,
         limits::{MAX_LABEL_BYTES, MAX_LABELS},
-        model::{Access, Entity, Mapping, Properties},
+        model::{Access, Entity, Properties},
     },
 };
 
@@ -99,11 +99,10 @@ impl feature::Admin {
         let row = self.named_properties(EntityKind::Volume, &set.volume)?;
         let writer = self.mappings_of(row.of.id.into()).find(|mapping| mapping.access == Access::ReadWrite);
         if let Some(writer) = writer.filter(|_| set.read_only) {
-            let what = format!(
-                "it is mapped read-write to client {}; unmap it or map it read-only first",
-                self.client_of(writer)
-            );
-            return Err(in_use("volume", &set.volume, what));
+            return Err(self.projects().naming(EntityKind::Sdc, writer.sdc.get(), |sdc| {
+                let what = format!("it is mapped read-write to client {sdc}; unmap it or map it read-only first");
+                in_use("volume", &set.volume, what)
+            }));
         }
         done(self.put_properties(Properties { read_only: set.read_only, ..row }))
     }
@@ -123,9 +122,10 @@ impl feature::Admin {
             return Err(CommandRejection::new(code, format!("volume {}", map.volume), what));
         }
         if let Some(other) = self.mappings_of(volume).find(|other| map.exclusive && other.sdc != sdc) {
-            let what =
-                format!("it is mapped to client {}; unmap it first, or allow several clients", self.client_of(other));
-            return Err(in_use("volume", &map.volume, what));
+            return Err(self.projects().naming(EntityKind::Sdc, other.sdc.get(), |sdc| {
+                let what = format!("it is mapped to client {sdc}; unmap it first, or allow several clients");
+                in_use("volume", &map.volume, what)
+            }));
         }
         // The API waits for this, but the other client may have been unmapped since.
         if map.exclusive && self.volumes().former_writer(volume, sdc, validate::access(map.access)?).is_some() {
@@ -138,7 +138,7 @@ impl feature::Admin {
     /// Converts a `map volume` command with preconditions to the plain command. Omitted rate limits keep their current
     /// values, or get the defaults in a new mapping.
     pub(in crate::state::apply) fn without_conditions(&self, map: &proto::MapVolumeIf) -> proto::MapVolume {
-        let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&map.sdc));
+        let ends = self.volume_by_name(&map.volume).zip(self.sdc_by_name(&self.resolve(EntityKind::Sdc, &map.sdc)));
         let now = ends.and_then(|(volume, sdc)| self.mapping(volume.id, sdc.id));
         let (iops, bandwidth) =
             now.map_or_else(|| self.volumes().default_limits(&map.volume), |now| (now.iops_limit, now.bandwidth_limit));
@@ -150,10 +150,6 @@ impl feature::Admin {
             bandwidth_limit: map.bandwidth_limit.unwrap_or(bandwidth),
             records_identity: map.records_identity,
         }
-    }
-
-    fn client_of(&self, mapping: &Mapping) -> &str {
-        self.sdc(mapping.sdc).map_or("", |sdc| &sdc.name)
     }
 
     fn named_properties(&self, kind: EntityKind, name: &str) -> Result<Properties, CommandRejection> {

@@ -4,6 +4,8 @@
 //! name stays valid until it registers under the new one. Until then the former name is reserved, or two servers could
 //! register as each other.
 
+use pflex_proto::pb::EntityKind;
+
 use crate::{
     command::{ErrorCode, proto},
     state::{
@@ -46,7 +48,8 @@ impl feature::Admin {
                     return Err(validate::exists($kind, &name));
                 }
                 if let Some(other) = self.$formerly(&name).filter(|other| other.id != id) {
-                    return Err(reserved($kind, &name, &other.name));
+                    let refusal = |now: &str| reserved($kind, &name, now);
+                    return Err(self.projects().naming(EntityKind::$row, other.id.get(), refusal));
                 }
                 self.update::<model::$row>(id, |row| {
                     let before = std::mem::replace(&mut row.name, name);

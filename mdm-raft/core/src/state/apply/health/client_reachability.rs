@@ -55,7 +55,11 @@ impl feature::Health {
             let lacks = |of: &[UnreachableServer], sds: SdsId| !of.iter().any(|unreachable| unreachable.sds == sds);
             for unreachable in after.iter().filter(|unreachable| lacks(&before, unreachable.sds)) {
                 let what = self.describe_unreachable(unreachable, now);
-                audit_events.push(AuditEvent::new(REACH_KIND, object.clone(), what).with_severity(Severity::Warning));
+                let event = AuditEvent::new(REACH_KIND, object.clone(), what).with_severity(Severity::Warning);
+                let project = self.sdc(component.id.into()).map_or("", |sdc| &sdc.project);
+                let mut stalled = unreachable.volumes.iter().filter_map(|id| self.volume(*id));
+                let names_others = stalled.any(|volume| self.projects().hides(&volume.project, project));
+                audit_events.push(if names_others { event.for_project("") } else { event });
             }
             for unreachable in before.iter().filter(|unreachable| lacks(&after, unreachable.sds)) {
                 let seconds = now.get().saturating_sub(unreachable.since.get()) / 1_000;

@@ -93,9 +93,8 @@ impl feature::Health {
         let mut audit_events: Vec<AuditEvent> = changed.iter().map(audit_event).collect();
         match audit_events.len() {
             1 => audit_events.remove(0),
-            // The event gets no part per component: thousands would make a large row, and each component's health row
-            // has the reason.
-            _ => AuditEvent { parts: Vec::new(), ..AuditEvent::merged("component.status", audit_events) },
+            // Thousands of parts would make a large row, and each component's health row has the reason.
+            _ => AuditEvent { keeps_all_parts: false, ..AuditEvent::merged("component.status", audit_events) },
         }
     }
 
@@ -172,7 +171,7 @@ impl feature::Health {
         };
         let mut audit_events: Vec<AuditEvent> = self.health.changes().filter_map(audit_event).collect();
         if audit_events.len() > 1 {
-            Some(AuditEvent { parts: Vec::new(), ..AuditEvent::merged(CLOCK_KIND, audit_events) })
+            Some(AuditEvent { keeps_all_parts: false, ..AuditEvent::merged(CLOCK_KIND, audit_events) })
         } else {
             audit_events.pop()
         }

@@ -62,8 +62,9 @@ impl feature::Nvme {
             return Err(validate::invalid(object, "this is the NQN of discovery; see /etc/nvme/hostnqn on the host"));
         }
         if let Some((other, _)) = self.host_by_nqn(nqn) {
-            let what = format!("host {} already has this NQN", other.name);
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+            return Err(self.projects().naming(pb::EntityKind::Sdc, other.id.get(), |other| {
+                CommandRejection::new(ErrorCode::Precondition, object, format!("host {other} already has this NQN"))
+            }));
         }
         if self.all_hosts().count() >= MAX_HOSTS {
             return Err(validate::limit(object, MAX_HOSTS, "NVMe hosts"));

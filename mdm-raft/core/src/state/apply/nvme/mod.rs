@@ -4,7 +4,10 @@ mod gateways;
 mod hosts;
 mod options;
 
-use pflex_proto::{ids::SdcId, pb::HostIdentifiers};
+use pflex_proto::{
+    ids::SdcId,
+    pb::{EntityKind, HostIdentifiers},
+};
 
 use super::{Context, Effect, audit::AuditEvent, validate};
 use crate::{
@@ -81,7 +84,7 @@ impl feature::Nvme {
             }
             Action::RetireNamespace(retire) => {
                 let host = self.sdc(SdcId(retire.host_id))?;
-                let volume = self.snapshots().name_of_volume(retire.volume_id.into());
+                let volume = self.projects().name_for(&host.project, EntityKind::Volume, retire.volume_id);
                 let what =
                     format!("is cut off, so volume {volume} gets a new namespace id, which its old IO cannot reach");
                 AuditEvent::new("host.retire-namespace", format!("sdc {}", host.name), what)
@@ -94,7 +97,10 @@ impl feature::Nvme {
                 self.sdcs.changes().next()?;
                 let host = self.sdc(SdcId(claim.host_id))?;
                 let gateway = self.sdc(SdcId(claim.gateway_id))?;
-                let what = format!("does its IO through gateway {}", gateway.name);
+                let what = format!(
+                    "does its IO through gateway {}",
+                    self.projects().name_for(&host.project, EntityKind::Sdc, gateway.id.get())
+                );
                 AuditEvent::new("host.switch-path", format!("sdc {}", host.name), what)
             }
         })

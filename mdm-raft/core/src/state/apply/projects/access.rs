@@ -17,7 +17,7 @@ use crate::{
         Scope, State,
         apply::{CommandRejection, validate},
         feature,
-        limits::{MAX_PROJECT_BACKUP_JOBS, MAX_PROJECT_PROTECTION_MS},
+        limits::MAX_PROJECT_PROTECTION_MS,
         model::{BarrierId, Entity, JobId, JoinTokenId},
     },
 };
@@ -32,11 +32,11 @@ struct Access<'a> {
 
 impl feature::Projects {
     /// Whether the rules apply that release 0.6.0 lacks. Its MDMs would accept what the others refuse.
-    pub(in crate::state::apply) fn has_boundary_rules(&self) -> bool {
+    pub(in crate::state) fn has_boundary_rules(&self) -> bool {
         self.has_content_checks()
     }
 
-    /// Refuses a command that reaches beyond the project that it is confined to.
+    /// Refuses a command that reaches beyond the project that it is confined to, or beyond its shares.
     pub(in crate::state::apply) fn authorize(&self, command: &Command) -> Verdict {
         let Some(body) = command.body.as_ref().filter(|_| !command.project.is_empty()) else { return Ok(()) };
         #[cfg(feature = "planted-bugs")]
@@ -44,7 +44,8 @@ impl feature::Projects {
             return Ok(());
         }
         self.named_or_none(&command.project)?;
-        Access { state: self, scope: Scope::Project(command.project.clone()) }.check(body)
+        Access { state: self, scope: Scope::Project(command.project.clone()) }.check(body)?;
+        self.check_shares(command, body)
     }
 }
 
@@ -116,7 +117,7 @@ impl Access<'_> {
                 Some(token) if self.scope.sees(&token.project) => Ok(()),
                 Some(_) | None => Err(not_found(format!("join token {}", delete.id))),
             },
-            Body::Backup(command) => self.check_backup(command).and(self.check_share_of_jobs(command)),
+            Body::Backup(command) => self.check_backup(command),
             Body::Nvme(proto::NvmeCommand { action: Some(Nvme::CreateHost(create)) }) => self.unless(!create.by_policy),
             Body::Nvme(proto::NvmeCommand { action: Some(Nvme::RetireNamespace(retire)) }) => {
                 match self.owns(EntityKind::Sdc, retire.host_id.into())
@@ -166,18 +167,6 @@ impl Access<'_> {
         }
         let what = "it is on a schedule from outside the project; only an administrator can take it off that";
         Err(CommandRejection::new(ErrorCode::NotAllowed, format!("volume {volume}"), what))
-    }
-
-    fn check_share_of_jobs(&self, command: &proto::BackupCommand) -> Verdict {
-        let starts_job = matches!(
-            command.action,
-            Some(Backup::StartBackup(_) | Backup::StartRestore(_) | Backup::StartVerifyOrDelete(_))
-        );
-        let own = self.state.backups().all_backup_jobs().filter(|job| job.project == self.scope.project());
-        if starts_job && own.count() >= MAX_PROJECT_BACKUP_JOBS && self.state.projects().has_boundary_rules() {
-            return Err(validate::limit("backup", MAX_PROJECT_BACKUP_JOBS, "unfinished backup jobs of one project"));
-        }
-        Ok(())
     }
 
     /// An empty name is an omitted field, or is refused by the command's handler.

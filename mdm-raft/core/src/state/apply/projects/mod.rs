@@ -3,20 +3,25 @@
 //! Objects name their project, so that a catalog or a backup needs no table to be understood.
 
 mod access;
+mod links;
+mod names;
 mod quota;
+mod shares;
 
 use std::collections::BTreeSet;
 
 use pflex_base::display::size::format_size;
 use pflex_proto::{ids::SdcId, pb::EntityKind};
 
+pub(super) use self::{names::Discreet, shares::Shared};
 use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, topology::in_use, validate};
 use crate::{
     command::proto,
     state::{
-        Checksum, Scope, feature,
+        Checksum, Scope, feature, kept_bytes,
         limits::MAX_PROJECTS,
         model::{CredentialKind, Policy, Project, Sdc, Volume},
+        project_bugs::ProjectBug,
     },
 };
 
@@ -109,13 +114,16 @@ impl feature::Projects {
     /// Snapshots stay with their volume, or with one another if it was deleted. Clones stay where they are.
     fn assign_volume(&mut self, name: &str, project: &str) -> Effect {
         let volume = self.named_volume(name)?;
-        if let Some(origin) = volume.snapshot_of.and_then(|id| self.volume(id)) {
+        let kin = self.has_boundary_rules().then(|| self.kin_of(volume));
+        let root = kin.iter().flatten().copied().find(|it| it.snapshot_of.is_none() && it.id != volume.id);
+        if let Some(origin) = root.or(volume.snapshot_of.and_then(|id| self.volume(id))) {
             return Err(in_use("volume", name, format!("it stays with volume {}; assign that", origin.name)));
         }
         let is_root =
             |it: &&Volume| it.id == volume.id || (it.snapshot_of.is_some() && it.snapshot_of == volume.snapshot_of);
         let roots = self.snapshots().volumes_of_tree(volume.vtree).filter(is_root);
-        let mut family: Vec<&Volume> = roots.flat_map(|root| self.volumes().family_of(root)).collect();
+        let mut family: Vec<&Volume> =
+            kin.unwrap_or_else(|| roots.flat_map(|root| self.volumes().family_of(root)).collect());
         family.sort_by_key(|member| member.id);
         family.dedup_by_key(|member| member.id);
         family.retain(|member| member.project != project);
@@ -128,7 +136,8 @@ impl feature::Projects {
         }
         let object = format!("volume {name}");
         self.check_pool(&object, project, volume.pool)?;
-        self.check_quota(&object, project, family.iter().map(|member| member.quota_bytes()).sum())?;
+        let kept = if self.has_boundary_rules() { kept_bytes::of_family(&self.volumes, &family) } else { 0 };
+        self.check_quota(&object, project, kept + family.iter().map(|member| member.quota_bytes()).sum::<u64>())?;
         let id = volume.id;
         let members = family.iter().map(|member| member.id).collect::<Vec<_>>();
         members.into_iter().for_each(|id| self.update::<Volume>(id, |member| project.clone_into(&mut member.project)));
@@ -177,7 +186,7 @@ impl feature::Projects {
 
     /// Gives the clients and schedules that a project's command has created to that project.
     pub(super) fn adopt_created(&mut self, project: &str) {
-        if project.is_empty() {
+        if project.is_empty() || ProjectBug::NoAdoption.is_planted() {
             return;
         }
         let clients: Vec<_> = self.sdcs.changes().filter(|(_, before, _)| before.is_none()).map(|it| it.0).collect();

@@ -2,15 +2,17 @@
 //! write.
 
 use pflex_base::display::size::format_size;
-use pflex_proto::ids::PoolId;
+use pflex_proto::ids::{ByteCount, PoolId};
 
+use super::Shared;
 use crate::{
     command::ErrorCode,
     state::{
         SnapshotObstacle,
         apply::{CommandRejection, validate},
-        feature,
+        feature, kept_bytes,
         model::{Barrier, BarrierPurpose, Pool, Volume},
+        project_bugs::ProjectBug,
     },
 };
 
@@ -30,7 +32,7 @@ impl feature::Projects {
             BarrierPurpose::Clones => volume.size.get(),
             BarrierPurpose::Snapshots if barrier.request.writable => volume.size.get(),
             BarrierPurpose::Restore { snapshot } => {
-                self.volume(snapshot).map_or(0, |snapshot| snapshot.size.get().saturating_sub(volume.size.get()))
+                self.volume(snapshot).map_or(0, |snapshot| self.growth(volume, snapshot.size))
             }
             BarrierPurpose::Snapshots
             | BarrierPurpose::Tick(_)
@@ -39,12 +41,19 @@ impl feature::Projects {
         });
         let used =
             to_come.chain(self.backups().growth_in_place(project)).fold(self.usage(project).bytes, u64::saturating_add);
-        if used.saturating_add(more) <= quota {
+        if used.saturating_add(more) <= quota || ProjectBug::NoQuota.is_planted() {
             return Ok(());
         }
+        let kept = match self.kept_bytes(project) {
+            0 => String::new(),
+            bytes => format!(
+                "; {} of it is in standby volumes, or beyond the end of shrunk volumes until their next backup",
+                format_size(bytes)
+            ),
+        };
         let what = format!(
             "project {project} has provisioned {} of its quota of {}, and this needs {} more; delete or shrink volumes, \
-             or have an administrator run `pflex project set {project} --quota SIZE`",
+             or have an administrator run `pflex project set {project} --quota SIZE`{kept}",
             format_size(used),
             format_size(quota),
             format_size(more)
@@ -52,8 +61,17 @@ impl feature::Projects {
         Err(CommandRejection::new(ErrorCode::NoCapacity, object, what))
     }
 
+    /// Returns by how much the charge for a volume rises if it gets this size.
+    pub(in crate::state::apply) fn growth(&self, volume: &Volume, size: ByteCount) -> u64 {
+        let kept = kept_bytes::largest_internal(&self.volumes, volume.id).filter(|_| self.has_boundary_rules());
+        let charged = kept.map_or(volume.size, |kept| kept.size.max(volume.size));
+        size.get().saturating_sub(charged.get())
+    }
+
     /// Checks that `project`, which may be empty, may take `more` snapshots.
     pub(in crate::state::apply) fn check_snapshots(&self, project: &str, more: usize) -> Result<(), CommandRejection> {
+        // The leader takes those of a schedule, with commands that are not confined.
+        self.check_share(project, Shared::Volumes, more)?;
         let Some(most) = self.by_name(project).map(|it| it.max_snapshots as usize).filter(|most| *most != 0) else {
             return Ok(());
         };
@@ -113,7 +131,7 @@ impl feature::Projects {
         ))
     }
 
-    fn in_barriers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = (&'a Barrier, &'a Volume)> {
+    pub(super) fn in_barriers<'a>(&'a self, project: &'a str) -> impl Iterator<Item = (&'a Barrier, &'a Volume)> {
         let entries =
             self.barriers.values().flat_map(|barrier| barrier.volumes.iter().map(move |one| (barrier, one.volume)));
         entries

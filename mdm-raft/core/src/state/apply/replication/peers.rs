@@ -1,6 +1,7 @@
 //! Peers: pairing, workers and removal.
 
 use pflex_base::{endpoint::Endpoint, name::quoted};
+use pflex_proto::ids::SdcId;
 
 use super::refusal;
 use crate::{
@@ -113,6 +114,16 @@ impl feature::Replications {
         let id = peer.id;
         self.peers_mut().0.clusters.put(peer);
         done(id)
+    }
+
+    /// Takes a client off all peers.
+    pub(in crate::state::apply) fn dismiss_worker(&mut self, sdc: SdcId) {
+        let (peers, _) = self.peers_mut();
+        for id in peers.clusters.keys().collect::<Vec<_>>() {
+            peers.clusters.update(id, |peer| peer.workers.retain(|worker| worker.sdc_id != sdc.get()));
+        }
+        let assigned: Vec<_> = self.replications.values().filter(|it| it.worker == sdc.get()).map(|it| it.id).collect();
+        assigned.into_iter().for_each(|id| self.update::<Replication>(id, |it| it.worker = 0));
     }
 
     fn peer_workers(

@@ -291,7 +291,7 @@ impl feature::Snapshots {
                 BarrierPurpose::Clones => format!("is being cloned to {}", one.name),
                 BarrierPurpose::Snapshots | BarrierPurpose::Tick(_) => format!("snapshot {} is being taken", one.name),
                 BarrierPurpose::Restore { snapshot } => {
-                    format!("is being restored from {}", self.name_of_volume(snapshot))
+                    format!("is being restored from {}", self.name_of_source(one.volume, snapshot))
                 }
                 BarrierPurpose::Move { .. } => "is being moved".to_owned(),
                 BarrierPurpose::Shrink { size, .. } => format!("is being shrunk to {}", format_size(size.get())),

@@ -216,7 +216,7 @@ impl feature::Snapshots {
         let mut trees: BTreeMap<VtreeId, usize> = BTreeMap::new();
         let mut bytes: BTreeMap<PoolId, u64> = BTreeMap::new();
         let mut projects: BTreeMap<&str, u64> = BTreeMap::new();
-        for volume in copied {
+        for volume in copied.clone() {
             let sum = projects.entry(&volume.project).or_default();
             *sum = sum.saturating_add(volume.size.get());
             *trees.entry(volume.vtree).or_default() += 1;
@@ -227,7 +227,10 @@ impl feature::Snapshots {
             // A volume in an open snapshot barrier counts as two, because its snapshot or clone is about to be created.
             let there: usize = self.volumes_of_tree(tree).map(|volume| 1 + usize::from(volume.barrier.is_some())).sum();
             if there + more > MAX_TREE_VOLUMES {
-                let first = self.volumes_of_tree(tree).next().map_or("", |volume| volume.name.as_str());
+                // The tree's first volume may be another project's.
+                let own = copied.clone().find(|it| it.vtree == tree && !it.project.is_empty());
+                let first = own.filter(|_| self.projects().has_boundary_rules()).or(self.volumes_of_tree(tree).next());
+                let first = first.map_or("", |volume| volume.name.as_str());
                 let of = "volumes, snapshots and clones in one volume tree";
                 return Err(self
                     .volumes()
@@ -292,13 +295,15 @@ impl feature::Snapshots {
         }
         // Snapshots named `NAME@...` reserve the name only if their volume was deleted.
         if self.volume_by_name(name).is_none()
-            && let Some((snapshot, _)) = self.names.snapshots_under(name).next()
+            && let Some((snapshot, id)) = self.names.snapshots_under(name).next()
         {
             let what = format!(
                 "the name is reserved by snapshot {snapshot} of a deleted volume; bring the volume back with \
                      `pflex snapshot restore {snapshot}`, or delete its snapshots first"
             );
-            return Err(CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what));
+            let owner = self.volume(*id).map_or("", |snapshot| &snapshot.project);
+            let refusal = CommandRejection::new(ErrorCode::AlreadyExists, format!("volume {name}"), what);
+            return Err(refusal.or_outside(owner, validate::exists("volume", name).what));
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! S20).
 
 use pflex_base::display::size::format_size;
+use pflex_proto::{ids::VolumeId, pb::EntityKind};
 
 use super::barrier::{StagedBarrier, StagedTrees};
 use crate::{
@@ -50,7 +51,7 @@ impl feature::Snapshots {
         let mut staged = StagedBarrier::new(BarrierPurpose::Restore { snapshot: snapshot.id });
         staged.add(self, volume, &name)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| snapshot.size > volume.size) {
-            self.projects().check_quota(&object, &volume.project, snapshot.size.get() - volume.size.get())?;
+            self.projects().check_quota(&object, &volume.project, self.projects().growth(volume, snapshot.size))?;
             self.volumes().check_overcommit(&object, pool, snapshot.size, volume.size)?;
         }
         // If the volume tree has no room for the layer that the restore needs, fail now rather than after pausing IO.
@@ -110,6 +111,12 @@ impl feature::Snapshots {
         Ok(Some(Volume { head, size, epoch: volume.epoch.next(), ..volume.clone() }))
     }
 
+    /// An administrator may restore a volume from the snapshot of another project's clone.
+    pub(super) fn name_of_source(&self, volume: VolumeId, snapshot: VolumeId) -> String {
+        let project = self.volume(volume).map_or("", |volume| &volume.project);
+        self.projects().name_for(project, EntityKind::Volume, snapshot.get())
+    }
+
     pub(in crate::state::apply) fn restore_or_shrink_event(&self, barrier: &Barrier) -> Option<AuditEvent> {
         let one = barrier.volumes.first()?;
         let (kind, what) = match barrier.purpose {
@@ -118,7 +125,7 @@ impl feature::Snapshots {
             | BarrierPurpose::Tick(_)
             | BarrierPurpose::Move { .. } => return None,
             BarrierPurpose::Restore { snapshot } => {
-                let from = self.name_of_volume(snapshot);
+                let from = self.name_of_source(one.volume, snapshot);
                 ("volume.restore", format!("restored from {from}; its previous content is in {}", one.name))
             }
             BarrierPurpose::Shrink { size, .. } => ("volume.resize", format!("shrunk to {}", format_size(size.get()))),

@@ -11,6 +11,7 @@ pub(super) mod registration;
 
 use pflex_proto::{
     ids::{DeviceId, SdcId},
+    pb::EntityKind,
     rebuild_policy::RebuildPolicy,
 };
 
@@ -206,7 +207,9 @@ impl feature::Topology {
             return Err(validate::exists("sdc", &name));
         }
         if let Some(sdc) = self.sdc_formerly(&name) {
-            return Err(rename::reserved("sdc", &name, &sdc.name));
+            return Err(self
+                .projects()
+                .naming(EntityKind::Sdc, sdc.id.get(), |now| rename::reserved("sdc", &name, now)));
         }
         if self.sdcs.len() >= MAX_SDCS {
             return Err(validate::limit(format!("sdc {name}"), MAX_SDCS, "SDCs"));
@@ -318,8 +321,9 @@ impl feature::Topology {
         let id = self.named_sdc(name)?.id;
         let is_internal = |volume| self.volumes.get(volume).is_some_and(|volume| volume.is_internal());
         if let Some(mapping) = self.mappings_to(id).find(|it| !is_internal(it.volume)) {
-            let volume = self.volumes.get(mapping.volume).map_or_else(String::new, |volume| volume.name.clone());
-            return Err(in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first")));
+            return Err(self.projects().naming(EntityKind::Volume, mapping.volume.get(), |volume| {
+                in_use("sdc", name, format!("volume {volume} is mapped to it; unmap it first"))
+            }));
         }
         let transferred: Vec<_> = self.mappings_to(id).map(|mapping| mapping.volume).collect();
         transferred.into_iter().for_each(|volume| self.volumes_mut().map_only_to(volume, None));

@@ -9,12 +9,15 @@ pub(super) mod volume_move;
 
 use pflex_base::display::size::format_size;
 use pflex_proto::{
-    ids::{ByteCount, LayerId, PoolId, SdcId, VolumeEpoch, VolumeId, VtreeId},
+    ids::{ByteCount, LayerId, PoolId, VolumeEpoch, VolumeId, VtreeId},
+    pb::EntityKind,
     sizes_and_chunk_to_pg::BLOCK_SIZE,
 };
 
 use self::rate_limits::{describe_bandwidth, describe_iops};
-use super::{CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split, validate};
+use super::{
+    CommandRejection, Context, Effect, audit::AuditEvent, created, done, pg::split, topology::in_use, validate,
+};
 use crate::{
     command::{Answer, ErrorCode, proto},
     state::{
@@ -174,7 +177,7 @@ impl feature::Volumes {
         }
         self.snapshots().check_no_open_barrier(volume)?;
         if let Some(pool) = self.pools.get(volume.pool).filter(|_| !volume.frozen) {
-            self.projects().check_quota(&object, &volume.project, size.get() - old.get())?;
+            self.projects().check_quota(&object, &volume.project, self.projects().growth(volume, size))?;
             self.check_overcommit(&object, pool, size, old)?;
         }
         self.update::<Volume>(id, |volume| volume.size = size);
@@ -349,9 +352,9 @@ impl feature::Volumes {
         self.snapshots().check_not_protected(context, volume)?;
         self.replications().check_not_replicated(volume)?;
         if let Some(mapping) = self.mappings_of(id).next() {
-            let sdc = self.sdcs.get(mapping.sdc).map_or_else(|| SdcId::to_string(&mapping.sdc), |sdc| sdc.name.clone());
-            let what = format!("it is mapped to client {sdc}; unmap it first");
-            return Err(CommandRejection::new(ErrorCode::InUse, format!("volume {name}"), what));
+            return Err(self.projects().naming(EntityKind::Sdc, mapping.sdc.get(), |sdc| {
+                in_use("volume", name, format!("it is mapped to client {sdc}; unmap it first"))
+            }));
         }
         Ok(())
     }

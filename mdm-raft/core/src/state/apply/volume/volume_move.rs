@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use pflex_proto::{
     ids::{ByteCount, LayerId, PoolId, VolumeId, VtreeId},
     layer_tree::Move,
-    pb::ErrorCause,
+    pb::{EntityKind, ErrorCause},
 };
 
 use crate::{
@@ -25,13 +25,10 @@ use crate::{
             validate,
         },
         feature,
+        limits::MAX_CONCURRENT_MOVES,
         model::{Barrier, BarrierPurpose, Device, Pool, Registration, Severity, Volume, VolumeTree},
     },
 };
-
-/// The maximum number of concurrent volume moves. They share each device's copy capacity, so more would not finish
-/// sooner.
-const MAX_CONCURRENT_MOVES: usize = 16;
 
 impl feature::Volumes {
     /// Returns the volume moves in progress, each with its source volume tree.
@@ -141,11 +138,13 @@ impl feature::Volumes {
     ) -> Result<(), CommandRejection> {
         let object = format!("volume {}", volume.name);
         if let Some(other) = self.trees.get(volume.vtree).and_then(|tree| tree.moving.as_ref()) {
-            let what = format!(
-                "it shares data with volume {}, which is being moved; try again when that move has finished",
-                self.name_of_move(other)
-            );
-            return Err(CommandRejection::new(ErrorCode::Precondition, object, what).because(ErrorCause::Busy));
+            let other = other.volumes.first().map_or(0, |id| id.get());
+            return Err(self.projects().naming(EntityKind::Volume, other, |other| {
+                let what = format!(
+                    "it shares data with volume {other}, which is being moved; try again when that move has finished"
+                );
+                CommandRejection::new(ErrorCode::Precondition, &object, what).because(ErrorCause::Busy)
+            }));
         }
         if self.all_moves().count() >= MAX_CONCURRENT_MOVES {
             return Err(
@@ -175,13 +174,14 @@ impl feature::Volumes {
             if let Some(sdc) =
                 sdc.filter(|sdc| sdc.registration.as_ref().is_some_and(Registration::lacks_layer_support))
             {
-                let what = format!(
-                    "it is mapped to client {}, whose release does not support volume moves; upgrade the \
-                         client, or unmap the volume",
-                    sdc.name
-                );
                 let object = format!("volume {}", self.snapshots().name_of_volume(mapping.volume));
-                return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+                return Err(self.projects().naming(EntityKind::Sdc, sdc.id.get(), |sdc| {
+                    let what = format!(
+                        "it is mapped to client {sdc}, whose release does not support volume moves; upgrade the \
+                         client, or unmap the volume"
+                    );
+                    CommandRejection::new(ErrorCode::Precondition, &object, what)
+                }));
             }
         }
         Ok(())

@@ -86,7 +86,7 @@ impl feature::Backups {
         let job = self.backups.jobs.changes().find_map(|(.., now)| now)?;
         let volumes: Vec<String> = self.job_volume_names(job).map(str::to_owned).collect();
         let what = format!("job {} started: {}", job.id.0, describe(job.kind, &job.backup, &job.schedule, &volumes));
-        Some(AuditEvent::new("backup.start", self.backup_target(job.target)?.object(), what))
+        Some(AuditEvent::new("backup.start", self.backup_target(job.target)?.object(), what).for_project(&job.project))
     }
 
     /// A verification that finds damage ends other jobs too. A prune that deletes nothing is routine.
@@ -116,7 +116,12 @@ impl feature::Backups {
                 }
             })
         };
-        let events: Vec<_> = self.backups.history.changes().filter_map(|(.., now)| event(now?)).collect();
+        let events: Vec<_> = self
+            .backups
+            .history
+            .changes()
+            .filter_map(|(.., now)| Some(event(now?)?.for_project(&now?.project)))
+            .collect();
         (!events.is_empty()).then(|| merge_events("backup.fail", events))
     }
 

@@ -13,6 +13,7 @@ use crate::{
         apply::{CommandRejection, Context, Effect, created, snapshot::barrier::StagedTrees, validate},
         feature,
         model::{BackupJob, BackupJobKind, BackupJobVolume, Volume},
+        project_bugs::ProjectBug,
     },
 };
 
@@ -41,8 +42,12 @@ impl feature::Backups {
             }
             let size = self.check_can_replace(volume, stored)?;
             let (growth, snapshots) = needed.entry(&volume.project).or_default();
-            *growth = growth.saturating_add(size.get().saturating_sub(volume.size.get()));
+            *growth = growth.saturating_add(self.projects().growth(volume, size));
             *snapshots += 1;
+            // The backup's project must neither see nor cancel a job that writes another's volume.
+            if volume.project != job.project && self.projects().has_boundary_rules() {
+                job.project.clear();
+            }
             self.projects().check_quota(&format!("volume {name}"), &volume.project, *growth)?;
             self.projects().check_snapshots(&volume.project, *snapshots)?;
             let safety =
@@ -89,11 +94,11 @@ impl feature::Backups {
         Err(CommandRejection::new(ErrorCode::InUse, format!("volume {}", volume.name), what))
     }
 
-    /// Returns by how much each running restore will enlarge a volume of `project`.
+    /// Returns by how much each running restore will raise the charge for a volume of `project`.
     pub(in crate::state::apply) fn growth_in_place(&self, project: &str) -> Vec<u64> {
         let replaced = self.all_backup_jobs().flat_map(|job| self.replaced_by(job));
         let own = replaced.filter(|(volume, _)| volume.project == project);
-        own.map(|(volume, staging)| staging.size.get().saturating_sub(volume.size.get())).collect()
+        own.map(|(volume, staging)| self.projects().growth(volume, staging.size)).collect()
     }
 
     /// Returns each volume that `job` restores in place, with its staging volume.
@@ -119,7 +124,8 @@ impl feature::Backups {
             return refuse(ErrorCode::Precondition, "it is a read-only snapshot");
         }
         // Any project may take the name of a deleted volume. A request with another name has chosen this volume.
-        if volume.name == stored.name && volume.project != stored.project && self.projects().has_boundary_rules() {
+        let is_namesake = volume.name == stored.name && !ProjectBug::RestoresByName.is_planted();
+        if is_namesake && volume.project != stored.project && self.projects().has_boundary_rules() {
             let what = "the backup has a volume of this name from another project; restore that as a new volume";
             return refuse(ErrorCode::Precondition, what);
         }

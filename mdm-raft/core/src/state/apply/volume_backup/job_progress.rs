@@ -130,12 +130,20 @@ impl feature::Backups {
             project: job.project.clone(),
         };
         if self.backups.history.len() >= MAX_BACKUP_JOBS_KEPT
-            && let Some(oldest) = self.finished_backup_jobs().min_by_key(|job| job.revision).map(|job| job.id)
+            && let Some(oldest) = self.job_to_forget(&job.project)
         {
             self.tables().history.remove(oldest);
         }
         self.tables().jobs.remove(job.id);
         self.tables().history.put(finished);
+    }
+
+    /// Returns the job that leaves the full history for a further one of `project`, which may be empty.
+    fn job_to_forget(&self, project: &str) -> Option<JobId> {
+        let own = self.finished_backup_jobs().filter(|job| job.project == project).count();
+        let drops_own = self.projects().drops_own_rows(project, own + 1, MAX_BACKUP_JOBS_KEPT);
+        let candidates = self.finished_backup_jobs().filter(|job| !drops_own || job.project == project);
+        candidates.min_by_key(|job| job.revision).map(|job| job.id)
     }
 
     /// Returns the project of a job, finished or not; `None` if there is no such job.

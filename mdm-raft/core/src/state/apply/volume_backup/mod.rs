@@ -8,7 +8,7 @@ mod schedule;
 mod start_job;
 mod target;
 
-use pflex_proto::ids::VolumeId;
+use pflex_proto::ids::{SdcId, VolumeId};
 
 use super::{CommandRejection, Context, Effect, internal_volumes::InternalUse};
 use crate::{
@@ -121,6 +121,14 @@ impl BackupTables {
         let deleted = volumes.changes().filter(|(.., now)| now.is_none()).map(|(volume, ..)| volume);
         for volume in deleted {
             self.targets.keys().for_each(|target| drop(self.volumes.remove((volume, target))));
+        }
+    }
+
+    /// Takes a client off all targets.
+    pub(super) fn dismiss_worker(&mut self, sdc: SdcId) {
+        for id in self.targets.keys().collect::<Vec<_>>() {
+            self.targets.update(id, |target| target.workers.retain(|worker| *worker != sdc));
+            self.requeue_jobs_of_former_workers(id);
         }
     }
 

@@ -174,6 +174,11 @@ impl feature::Backups {
             let cluster = self.cluster().map(|it| [&it.id.as_bytes()[..], &it.generation.get().to_le_bytes()].concat());
             job.backup = backup_id(job.taken_wall_ms, crc32c::crc32c(&cluster.unwrap_or_default()), id);
         }
+        // The leader verifies backups without their manifests, and a project must learn of damage to its own.
+        if job.kind == BackupJobKind::Verify && job.project.is_empty() && self.projects().has_boundary_rules() {
+            let origins = job.volumes.iter().map(|it| self.volume(it.origin).filter(|_| it.is_newest));
+            job.project = common_project(origins.map(|origin| origin.map_or("", |origin| origin.project.as_str())));
+        }
         self.tables().jobs.put(job);
         id
     }

@@ -3,8 +3,10 @@
 //! Each apply runs `check` and `check_step` (debug builds). In addition, the rows written after any prefix load to the
 //! same state, and a second state machine fed the same log has the same state, outcomes and rows.
 
+mod boundaries;
 mod coded_pools;
 mod generators;
+mod project_requests;
 mod projects;
 
 use std::collections::BTreeMap;

@@ -2,6 +2,7 @@
 
 mod after_recovery;
 mod commands;
+mod projects;
 mod protection;
 mod simulation;
 mod site;

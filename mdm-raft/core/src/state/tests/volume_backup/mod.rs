@@ -4,7 +4,7 @@ mod jobs;
 pub(super) mod random;
 mod restore;
 mod scale;
-mod schedules;
+pub(super) mod schedules;
 mod targets;
 
 use pflex_proto::ids::SdcId;
@@ -34,7 +34,7 @@ fn cluster() -> World {
     world
 }
 
-fn new_target(name: &str, workers: &[&str]) -> proto::SetBackupTarget {
+pub(super) fn new_target(name: &str, workers: &[&str]) -> proto::SetBackupTarget {
     let url = format!("s3://bucket/{name}");
     let endpoint = "http://127.0.0.1:1".to_owned();
     proto::SetBackupTarget {
@@ -57,11 +57,11 @@ fn strings(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-fn backup(sources: &[&str]) -> Body {
+pub(super) fn backup(sources: &[&str]) -> Body {
     Action::StartBackup(proto::StartBackup { sources: strings(sources), ..Default::default() }).into()
 }
 
-fn cancel(job: JobId) -> Body {
+pub(super) fn cancel(job: JobId) -> Body {
     Action::CancelJob(proto::CancelBackupJob { job_id: job.0 }).into()
 }
 
@@ -142,7 +142,7 @@ fn fail(world: &mut World, id: JobId) -> BackupJob {
 
 /// Runs a whole backup.
 #[track_caller]
-fn back_up(world: &mut World, sources: &[&str]) -> BackupJob {
+pub(super) fn back_up(world: &mut World, sources: &[&str]) -> BackupJob {
     let id = start(world, backup(sources));
     assign(world);
     succeed(world, id)

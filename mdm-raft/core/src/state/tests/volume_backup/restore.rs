@@ -4,7 +4,7 @@ use super::*;
 use crate::{
     command::ErrorCode,
     state::{
-        limits::MAX_PROJECT_BACKUP_JOBS,
+        limits::{MAX_BACKUP_JOBS, share_of},
         model::TokenMode,
         tests::{
             health::content_checks,
@@ -165,10 +165,10 @@ fn one_project_has_a_share_of_the_jobs_and_does_not_hold_up_the_others() {
     let of_shop = back_up(&mut world, &["v"]);
     let of_platform = back_up(&mut world, &["w"]);
     let verify = crate::command::Command::internal(0, verify_or_delete(&of_shop, false)).in_project("shop".into());
-    let refusals: Vec<_> = (0..=MAX_PROJECT_BACKUP_JOBS)
+    let refusals: Vec<_> = (0..=share_of(MAX_BACKUP_JOBS))
         .filter_map(|number| Some((number, world.command(&verify).error()?.code())))
         .collect();
-    assert_eq!(refusals, [(MAX_PROJECT_BACKUP_JOBS, ErrorCode::Limit)]);
+    assert_eq!(refusals, [(share_of(MAX_BACKUP_JOBS), ErrorCode::Limit)]);
     let last = start(&mut world, restore(manifest(&of_platform), &[("w", "x")]));
     assert!(assign(&mut world).contains(&last));
 }

@@ -27,7 +27,7 @@ const MINUTE: u64 = 60_000;
 /// The wall clock of all the fixture's commands.
 pub(super) const WALL_MS: u64 = 1_700_000_000_000;
 
-pub(super) fn set_schedule(schedule: &str, every_minutes: u32, last: u32) -> Body {
+pub(in crate::state::tests) fn set_schedule(schedule: &str, every_minutes: u32, last: u32) -> Body {
     let keep = Some(proto::BackupRetention { last, ..Default::default() });
     let set = proto::SetBackupSchedule { schedule: schedule.into(), target: String::new(), every_minutes, keep };
     Action::SetSchedule(set).into()
