@@ -4,6 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use protox::prost_reflect::DescriptorPool;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
 
@@ -16,7 +18,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Sort the `.proto` files, so that the generated code, and with it the build cache, stays stable.
     files.sort();
 
-    let descriptors = protox::compile(&files, ["proto", "../../proto"])?;
+    let mut compiler = protox::Compiler::new(["proto", "../../proto"])?;
+    compiler.include_source_info(true).include_imports(true).open_files(&files)?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    #[allow(clippy::disallowed_methods, reason = "generated code need not be durable")]
+    std::fs::write(out.join("first_version.rs"), first_version(&compiler.descriptor_pool())?)?;
     tonic_prost_build::configure()
         // The imported files of the API have services, which `pflex-proto` compiles.
         .build_client(false)
@@ -41,6 +47,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "pflex.mdm.rows.v1.AuthorityKey",
         ])
         .include_file(Path::new("mdm_proto.rs"))
-        .compile_fds(descriptors)?;
+        .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
+}
+
+/// `Body::first_version`, from the option `since` of each command.
+fn first_version(pool: &DescriptorPool) -> Result<String, String> {
+    let since = pool.get_extension_by_name("pflex.mdm.log.v1.since").ok_or("the option `since` is missing")?;
+    let command = pool.get_message_by_name("pflex.mdm.log.v1.Command").ok_or("the message `Command` is missing")?;
+    let mut arms = String::new();
+    for field in command.fields().filter(|field| field.containing_oneof().is_some()) {
+        let version = field.options().get_extension(&since).as_u32().filter(|version| *version != 0);
+        let version = version.ok_or(format!("the command `{}` needs `[(since) = VERSION]`", field.name()))?;
+        let variant: String = field.name().split('_').map(|word| word[..1].to_uppercase() + &word[1..]).collect();
+        arms += &format!("Self::{variant}(_) => {version},\n");
+    }
+    Ok(format!("impl Body {{ const fn first_version(&self) -> u32 {{ match self {{ {arms} }} }} }}"))
 }

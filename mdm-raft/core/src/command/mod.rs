@@ -5,7 +5,6 @@
 //! meaning. API services create commands with a client session, and the leader creates its own without one.
 
 pub mod compat;
-mod id_references;
 pub mod releases;
 
 use std::fmt;
@@ -17,7 +16,6 @@ use crate::{
     pb::pflex::mdm::rows::v1 as rows,
     state::limits::{MAX_PGS_PER_POOL, OLD_MAX_PGS_PER_POOL},
 };
-pub use id_references::PROPERTIES_VERSION;
 pub use proto::{Command, ErrorCode, Outcome, command::Body, outcome::Result as Answer};
 use proto::{nvme_command::Action as Nvme, replication_command::Action as Replication, worker_step::Step};
 
@@ -27,6 +25,9 @@ pub const COMMAND_VERSION: u32 = 12;
 pub const LAYERS_VERSION: u32 = 7;
 /// The command version that introduced user requests for snapshots, restores and shrinking.
 pub const SNAPSHOTS_VERSION: u32 = 8;
+/// The command version that brought ids in place of names, labels, access limits and mappings with conditions. An older
+/// build would treat `id:N` as an unknown name, so ids are resolved only in commands of at least this version.
+pub const PROPERTIES_VERSION: u32 = 8;
 /// The command version that lets a restored cluster recover metadata from the copies (catalogs) that its servers keep.
 pub const CATALOG_VERSION: u32 = 9;
 /// The Raft command version that introduced calendar snapshot schedules and undeleting volumes.
@@ -53,7 +54,7 @@ pub const HOST_OPTIONS_VERSION: u32 = 10;
 pub const LOSSES_VERSION: u32 = 11;
 /// The Raft command version from which coded PGs remember the holders that were replaced.
 pub const FORMER_HOLDERS_VERSION: u32 = 11;
-/// The Raft command version that introduced changes to whole hosts, several networks, and joins that take over a name.
+/// The Raft command version that introduced changes to whole nodes, several networks, and joins that take over a name.
 pub const NODES_VERSION: u32 = 11;
 /// The Raft command version that introduced the grace.
 const GRACE_VERSION: u32 = 11;
@@ -67,20 +68,18 @@ pub const CONTENT_CHECKS_VERSION: u32 = 12;
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
 
+include!(concat!(env!("OUT_DIR"), "/first_version.rs"));
+
 impl Body {
     /// Returns the oldest command version that supports this body. Commands carry that version, because an older member
     /// halts on a version that it does not know.
     ///
-    /// The match has no catch-all arm, so a new command does not compile until it has a version here.
+    /// That is the command's option `since`, unless it sets a field that came later. The first arm that matches wins.
     pub fn since(&self) -> u32 {
         match self {
-            Self::BeginContentChecks(_) | Self::RecordComparisons(_) | Self::KeepReplicas(_) => CONTENT_CHECKS_VERSION,
             Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::KeepSource => CONTENT_CHECKS_VERSION,
             Self::RecordEvent(event) if event.kind() == proto::record_event::Kind::Grace => CONTENT_CHECKS_VERSION,
-            Self::SetProject(_)
-            | Self::DeleteProject(_)
-            | Self::AssignProject(_)
-            | Self::ChangeUser(proto::ChangeUser { project: Some(_), .. }) => PROJECTS_VERSION,
+            Self::ChangeUser(proto::ChangeUser { project: Some(_), .. }) => PROJECTS_VERSION,
             Self::CreateUser(proto::CreateUser { project, .. })
             | Self::CreateKey(proto::CreateKey { project, .. })
             | Self::CreateJoinToken(proto::CreateJoinToken { project, .. })
@@ -95,21 +94,14 @@ impl Body {
             Self::Replication(proto::ReplicationCommand {
                 action: Some(Replication::Step(proto::WorkerStep { step: Some(Step::CommitReceive(commit)), .. })),
             }) if commit.late_ms != 0 => POINT_TIME_VERSION,
-            Self::UpdateGrace(_) | Self::ConfirmOff(_) => GRACE_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("grace.")) => {
                 GRACE_VERSION
             }
-            Self::ChangeNode(_) | Self::ChangeAlerts(_) | Self::Join(proto::Join { takes_over: true, .. }) => {
-                NODES_VERSION
-            }
+            Self::Join(proto::Join { takes_over: true, .. }) => NODES_VERSION,
             Self::RegisterComponent(register) if !register.networks.is_empty() => NODES_VERSION,
-            Self::TrackLosses(_)
-            | Self::AcknowledgeLosses(_)
-            | Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })
+            Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })
             | Self::ReportGroups(proto::ReportGroups { followed_former_mdms: true, .. }) => LOSSES_VERSION,
             Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::Return => FORMER_HOLDERS_VERSION,
-            Self::RemoveConsole(_) | Self::AdoptDevice(_) => 10,
-            Self::SetCompression(_) | Self::DiscardDevice(_) => ERASURE_VERSION,
             Self::CreatePool(create) if create.erasure.is_some() || create.compression != 0 => ERASURE_VERSION,
             Self::ReconfigurePgs(command) if command.proposals.iter().any(proto::Proposal::changes_holders) => {
                 ERASURE_VERSION
@@ -132,9 +124,6 @@ impl Body {
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("flatten.")) => {
                 FLATTEN_VERSION
             }
-            Self::AdoptFormat(_) | Self::SetAttributes(_) | Self::EndRevocations(_) | Self::RecordEvent(_) => {
-                ATTRIBUTES_VERSION
-            }
             Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
                 SPARES_VERSION
@@ -148,27 +137,21 @@ impl Body {
             {
                 AUTOMATIC_PGS_VERSION
             }
-            Self::SetMinInSync(_) => MIN_IN_SYNC_VERSION,
             Self::CreatePool(create) if create.min_in_sync > 1 => MIN_IN_SYNC_VERSION,
             Self::Drain(drain) if drain.slow => SLOW_DISK_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("slow_disk.")) => {
                 SLOW_DISK_VERSION
             }
-            Self::ReportCatalog(_) => CATALOG_VERSION,
-            Self::RewrapKeys(_) | Self::ChangePolicy(_) | Self::SetPoolThresholds(_) | Self::SetClusterName(_) => 9,
             Self::Backup(_) | Self::Replication(_) if compat::has_offsite_fields(self) => ATTRIBUTES_VERSION,
-            Self::Backup(_) | Self::Replication(_) | Self::Nvme(_) => 9,
-            Self::UndeleteVolume(_) => CALENDAR_VERSION,
             Self::SetPolicy(set) if set.calendar.is_some() || set.remove_calendar => CALENDAR_VERSION,
             Self::MapVolume(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
             Self::MapVolumeIf(map) if map.records_identity => MAPPING_IDENTITY_VERSION,
-            Self::MapVolumeIf(_) | Self::SetAccessLimit(_) | Self::SetLabels(_) => PROPERTIES_VERSION,
-            _ if self.refers_by_id() => PROPERTIES_VERSION,
+            _ if self.refers_by_id() => PROPERTIES_VERSION.max(self.first_version()),
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key == "password.min_length") => 8,
-            Self::RefuseDevice(_) | Self::ResetDevice(_) => 3,
             Self::SdsLost(lost) if lost.announced => 4,
             Self::OpenClientSession(open) if open.user_id != 0 => 5,
-            // Every field is named, because a new one needs an arm at the top: an older MDM would ignore it and diverge.
+            // Every field is named, because a new one needs an arm at the top: an older MDM would ignore it and
+            // diverge.
             Self::CreateVolume(proto::CreateVolume {
                 wrapped_key,
                 name: _,
@@ -177,105 +160,18 @@ impl Body {
                 token_mode: _,
                 if_not_exists: _,
             }) if !wrapped_key.is_empty() => 5,
-            Self::CreateUser(_)
-            | Self::ChangeUser(_)
-            | Self::DeleteUser(_)
-            | Self::OpenLogin(_)
-            | Self::RefreshLogin(_)
-            | Self::EndLogins(_)
-            | Self::CreateKey(_)
-            | Self::DeleteKey(_)
-            | Self::CreateLoginCode(_)
-            | Self::CloseAccess(_)
-            | Self::NoteRefusals(_) => 5,
             Self::BootstrapCluster(bootstrap) if bootstrap.founding.is_some() => 6,
             Self::CreateJoinToken(proto::CreateJoinToken { part, .. }) | Self::Join(proto::Join { part, .. })
                 if *part == proto::Part::Mgmt as i32 =>
             {
                 8
             }
-            Self::MakeAuthority(_)
-            | Self::DropAuthority(_)
-            | Self::CreateJoinToken(_)
-            | Self::DeleteJoinToken(_)
-            | Self::Join(_) => 6,
-            Self::BeginMove(_) | Self::AdvanceMove(_) | Self::AbandonMove(_) | Self::NoteLayerSupport(_) => {
-                SNAPSHOTS_VERSION
-            }
             Self::BeginCut(begin) if begin.options.is_some() => SNAPSHOTS_VERSION,
-            Self::SetPolicy(_) | Self::DeleteSnapshots(_) | Self::SetCopies(_) => SNAPSHOTS_VERSION,
-            Self::BeginCut(_)
-            | Self::RetryCut(_)
-            | Self::EndCut(_)
-            | Self::AbandonCut(_)
-            | Self::CloneSnapshot(_)
-            | Self::ThawSnapshot(_)
-            | Self::ProtectSnapshot(_)
-            | Self::DeletePolicy(_)
-            | Self::FollowPolicy(_)
-            | Self::RunTick(_) => LAYERS_VERSION,
             Self::ReportGroups(report) if !report.trees.is_empty() => SNAPSHOTS_VERSION,
             // An MDM of an older release would drop the flag for snapshot layer support, and later diverge from the
             // others on the first snapshot.
             Self::RegisterComponent(register) if register.follows_layers => LAYERS_VERSION,
-            Self::BootstrapCluster(_)
-            | Self::OpenClientSession(_)
-            | Self::CloseClientSession(_)
-            | Self::RegisterComponent(_)
-            | Self::SetComponentStatus(_)
-            | Self::ChangeSettings(_)
-            | Self::SetStatuses(_)
-            | Self::RecordSample(_)
-            | Self::CreateDomain(_)
-            | Self::CreatePool(_)
-            | Self::CreateSds(_)
-            | Self::CreateSdc(_)
-            | Self::Delete(_)
-            | Self::Rename(_)
-            | Self::RemoveDevice(_)
-            | Self::CreateFaultSet(_)
-            | Self::AssignDevice(_)
-            | Self::CreateVolume(_)
-            | Self::ResizeVolume(_)
-            | Self::MapVolume(_)
-            | Self::UnmapVolume(_)
-            | Self::LimitMapping(_)
-            | Self::ReconfigurePgs(_)
-            | Self::SdsLost(_)
-            | Self::SdsReturned(_)
-            | Self::HoldEvictions(_)
-            | Self::FreezePg(_)
-            | Self::PromotePg(_)
-            | Self::UnfreezePg(_)
-            | Self::JudgeSds(_)
-            | Self::MoveCopies(_)
-            | Self::EnterMaintenance(_)
-            | Self::ApproveSdc(_)
-            | Self::IssueTokens(_)
-            | Self::AckTokens(_)
-            | Self::NoteBadTokens(_)
-            | Self::JudgeClock(_)
-            | Self::JudgeReach(_)
-            | Self::JudgeRoom(_)
-            | Self::RecordMdms(_)
-            | Self::EndRecovery(_)
-            | Self::ReportGroups(_)
-            | Self::BeginLeadership(_)
-            | Self::RotateSecret(_)
-            | Self::SignWithSecret(_)
-            | Self::DropSecret(_)
-            | Self::CreateSnapshot(_)
-            | Self::SetSnapshotState(_)
-            | Self::ExitMaintenance(_)
-            | Self::SetRebuildPolicy(_)
-            | Self::JudgeDisk(_)
-            | Self::DoubleGroups(_)
-            | Self::NoteDevice(_)
-            | Self::StartScrub(_)
-            | Self::EndScrub(_)
-            | Self::MoveLeads(_)
-            | Self::Drain(_)
-            | Self::Rebalance(_) => FIRST_VERSION,
+            _ => self.first_version(),
         }
     }
 }

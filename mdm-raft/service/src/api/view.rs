@@ -96,7 +96,8 @@ impl<'a> View<'a> {
         self.state.auth().all_join_tokens().filter(move |token| self.sees(&token.project))
     }
 
-    /// Returns the events between two revisions, newest first. Of an event about several objects, a project sees its part.
+    /// Returns the events between two revisions, newest first. Of an event about several objects, a project sees its
+    /// part.
     pub(super) fn events(
         self,
         revisions: (Revision, Revision),

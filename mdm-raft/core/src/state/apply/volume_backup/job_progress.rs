@@ -23,7 +23,8 @@ use crate::{
 };
 
 impl feature::Backups {
-    /// Starts a queued job, or moves a running one to another worker. A moved backup keeps its bases, so that it resumes.
+    /// Starts a queued job, or moves a running one to another worker. A moved backup keeps its bases, so that it
+    /// resumes.
     pub(super) fn assign_backup_job(&mut self, assign: &proto::AssignBackupJob) -> Effect {
         let mut job = self.unfinished_job(assign.job_id)?.clone();
         let worker = SdcId(assign.sdc_id);
@@ -340,7 +341,8 @@ impl BackupTables {
         proto::FinishBackupJob { failure, damaged: true, damaged_volumes, ..finish.clone() }
     }
 
-    /// Updates the results of the schedule that a backup or prune belongs to. Every metadata backup counts for its target.
+    /// Updates the results of the schedule that a backup or prune belongs to. Every metadata backup counts for its
+    /// target.
     fn update_runs(&mut self, job: &BackupJob, change: impl FnOnce(&mut BackupRuns)) {
         match job.policy {
             Some(policy) => self.schedules.update((policy, job.target), |schedule| change(&mut schedule.runs)),

@@ -214,7 +214,8 @@ impl feature::Backups {
         shown.filter(|_| source.is_standby()).map_or(source.created_wall_ms, |point| point.taken_at_ms)
     }
 
-    /// Returns a job on an existing backup, with all its volumes. The manifest comes from the target, and is not trusted.
+    /// Returns a job on an existing backup, with all its volumes. The manifest comes from the target, and is not
+    /// trusted.
     fn job_on_backup<'a>(
         &self,
         context: Context,

@@ -1,4 +1,5 @@
-//! Generates the requests of two projects and an administrator, and what the leader, the workers and a peer do for them.
+//! Generates the requests of two projects and an administrator, and what the leader, the workers and a peer do for
+//! them.
 //!
 //! New objects get names like `n17` that were never used, so that a name in a text shows what the text is about.
 
