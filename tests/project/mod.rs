@@ -1,5 +1,6 @@
 //! The repository itself: its crates, its manual and the stored samples of its releases.
 
+mod bindings;
 mod crate_graph;
 mod documents;
 mod fallbacks;

@@ -59,7 +59,7 @@ impl Admin {
 
     /// Hands the leadership to the MDM `to`, or to one of the leader's choice if that is 0.
     pub async fn transfer_leader(&self, to: u64) -> Result<Transfer, MdmError> {
-        // A transfer to the leader itself can leave the MDM unable to accept writes until it restarts.
+        // The MDM ignores a transfer to itself, but its reply does not say so.
         if to != 0
             && let status = self.status().await?
             && status.leader == to

@@ -1,4 +1,4 @@
-//! Whole hosts. A removal keeps no state, so a repeated one removes what is left.
+//! Whole nodes. A removal keeps no state, so a repeated one removes what is left.
 
 use pflex_proto::{
     grpc_error_status::Reason,

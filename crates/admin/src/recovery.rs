@@ -66,6 +66,7 @@ impl Admin {
     /// sent once, without a timeout: the MDM restarts after it, and would refuse a retry.
     pub async fn recover(&self, Survivor(id): Survivor, dry_run: bool) -> Result<RecoverReply, Status> {
         let mut client = ClusterClient::new(self.mdm.any_member().1);
+        let dry_run = dry_run || self.is_dry_run;
         Ok(client.recover(RecoverRequest { id, dry_run }).await?.into_inner())
     }
 }

@@ -1,11 +1,15 @@
 //! Snapshots, and restoring a volume from one.
 
 use pflex_proto::{
+    grpc_error_status::Reason,
     id_in_place_of_name::by_id,
     pb::{DeleteSnapshotsRequest, RestoreVolumeReply, RestoreVolumeRequest, SnapshotsReply, SnapshotsRequest, Volume},
 };
 
-use crate::{Admin, MdmError, mdm_read, operation::is_not_found};
+use crate::{
+    Admin, MdmError, mdm_read,
+    operation::{is_not_found, refusal},
+};
 
 operations! {
     create_snapshots = Snapshots.create(CreateSnapshotsRequest) -> CreateSnapshotsReply;
@@ -14,19 +18,23 @@ operations! {
     make_writable = Snapshots.make_writable(MakeWritableRequest) -> Volume;
 }
 
-/// Where a volume is or may be attached, like "attached at /dev/pflex/db on sdc1". That refuses a restore, because even
-/// a read-only device keeps serving the previous content from its host's page cache.
+/// A volume that is or may be attached. That refuses a restore, because even a read-only device keeps serving the
+/// previous content from its host's page cache.
 #[derive(Debug)]
-pub struct Attached(pub String);
+pub struct Attached {
+    /// Like "attached at /dev/pflex/db on sdc1".
+    pub places: String,
+    volume: String,
+}
 
-/// The permission to restore a volume, which only [`Admin::check_restore`] and [`Attached::accept`] give.
+/// The permission to restore one volume, which only [`Admin::check_restore`] and [`Attached::accept`] give.
 #[derive(Debug)]
-pub struct MayRestore(());
+pub struct MayRestore(String);
 
 impl Attached {
     /// Allows the restore, for a user who was warned and takes care of the hosts.
     pub fn accept(self) -> MayRestore {
-        MayRestore(())
+        MayRestore(self.volume)
     }
 }
 
@@ -54,15 +62,26 @@ impl Admin {
             Err(error) if is_not_found(&error) => None,
             volume => self.where_attached(&volume?).await?,
         };
-        Ok(places.map(Attached).map_or(Ok(MayRestore(())), Err))
+        let volume = volume.to_owned();
+        Ok(match places {
+            Some(places) => Err(Attached { places, volume }),
+            None => Ok(MayRestore(volume)),
+        })
     }
 
     /// Replaces a volume's content with that of a snapshot. A safety snapshot keeps the previous content.
     pub async fn restore_volume(
         &self,
-        _: &MayRestore,
+        MayRestore(checked): &MayRestore,
         request: RestoreVolumeRequest,
     ) -> Result<RestoreVolumeReply, MdmError> {
+        // A request without a volume restores the snapshot's own.
+        if !request.volume.is_empty() && request.volume != *checked {
+            return Err(refusal(
+                Reason::Invalid,
+                format!("volume {}: only volume {checked} was checked", request.volume),
+            ));
+        }
         write_once!(self, Snapshots.restore(request))
     }
 
@@ -73,5 +92,20 @@ impl Admin {
             Err(error) if is_not_found(&error) => Ok(()),
             deleted => deleted.map(drop),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_common::{mdm::MdmClient, net::TlsContext};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_permission_to_restore_is_for_one_volume() {
+        let admin = Admin::new(MdmClient::new("test", Vec::new(), &TlsContext::plaintext()));
+        let request = RestoreVolumeRequest { volume: "db".into(), ..Default::default() };
+        let refused = admin.restore_volume(&MayRestore("logs".into()), request).await.unwrap_err();
+        assert_eq!(refused.reason(), Some(Reason::Invalid));
     }
 }

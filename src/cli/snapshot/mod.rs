@@ -265,15 +265,15 @@ async fn restore(args: RestoreArgs, env: &CommandEnv, session: &Session) -> Resu
     let mut attached = String::new();
     let permission = match session.run(&what, async |admin| admin.check_restore(&target).await).await? {
         Ok(permission) => permission,
-        Err(places) => {
-            let why = format!("volume {target} is {}, where cached data would not match the snapshot", places.0);
+        Err(in_use) => {
+            let why = format!("volume {target} is {}, where cached data would not match the snapshot", in_use.places);
             if !while_mapped {
                 return Err(Failure::new(Exit::Conflict, format!("{what}: {why}"))
                     .remedy("unmount it there first; then detach or unmap it, or give --while-mapped"));
             }
             eprintln!("warning: {why}; it must be unmounted and closed there first");
-            attached = format!(" ({})", places.0);
-            places.accept()
+            attached = format!(" ({})", in_use.places);
+            in_use.accept()
         }
     };
     let irreversibly = if no_safety_snapshot { "irreversibly " } else { "" };

@@ -176,8 +176,8 @@ macro_rules! each_table {
     ($state:expr, $table:ident => $code:expr) => {{
         each_table!(@ $state, $table => $code; config secrets sessions outcomes domains pools fault_sets sds devices
             sdcs control_daemons history metadata health heartbeats metrics pgs volumes trees barriers policies
-            reported_trees catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts authorities
-            authority_keys join_tokens backups peers replications host_secrets shared_alerts projects
+            reported_trees catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts
+            authorities authority_keys join_tokens backups peers replications host_secrets shared_alerts projects
             differences);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {

@@ -64,7 +64,7 @@ impl RequestContext {
     pub(super) async fn overwrite(&self, id: Id, params: &Params) -> Result<()> {
         let source = params.id("srcVolumeId", Kind::Volume)?;
         let volume = self.volume(id).await?;
-        let permission = self.caller.check_restore(&id.reference()).await?.map_err(|Attached(places)| {
+        let permission = self.caller.check_restore(&id.reference()).await?.map_err(|Attached { places, .. }| {
             Error::refused(format!(
                 "The volume is {places}, where cached data would not match the new content. Unmount it there, then \
                  detach or unmap it"

@@ -195,7 +195,7 @@ async fn restore(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionEr
     let volume = params.text("volume")?;
     params.confirm(&volume)?;
     let snapshot = params.text("snapshot")?;
-    let permission = caller.check_restore(&volume).await?.map_err(|Attached(places)| {
+    let permission = caller.check_restore(&volume).await?.map_err(|Attached { places, .. }| {
         ActionError::Precondition(format!(
             "volume {volume} is {places}, where cached data would not match the snapshot; unmount it there, then \
              detach or unmap it"

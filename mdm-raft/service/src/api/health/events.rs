@@ -84,7 +84,11 @@ impl InsightService {
                 let batch = self.mdm.read_local(next);
                 let pause = if batch.len() == EXPORT_BATCH { BACKLOG_INTERVAL } else { EXPORT_INTERVAL };
                 for pb::Event { revision, at_ms, severity, kind, object, what, who, project, .. } in batch {
-                    tracing::info!(target: AUDIT_TARGET, revision, at_ms, severity, kind, object, who, project, "{object}: {what}");
+                    tracing::info!(
+                        target: AUDIT_TARGET,
+                        revision, at_ms, severity, kind, object, who, project,
+                        "{object}: {what}"
+                    );
                     sent = Revision(revision);
                 }
                 tokio::time::sleep(pause).await;

@@ -331,7 +331,7 @@ impl Heartbeats {
             // Advance this MDM's log time (the Raft log's clock) to the value that the server reports before replying,
             // so that later commands are not stamped earlier.
             if let Err(error) = self.mdm.group().catch_up(reported_log_time) {
-                warn!(sds = %parsed.sds, %error, "ignoring a server's implausible value of the cluster clock (log time)");
+                warn!(sds = %parsed.sds, %error, "ignoring a server's implausible log time");
             }
             let log_time_ms = self.mdm.leader_log_time(term)?.get();
             let revision = revision.get();
