@@ -41,7 +41,7 @@ impl Losses {
 pub struct Survivor(u64);
 
 impl Admin {
-    /// Ends the findings about these losses, but not about later ones, which nobody has seen.
+    /// Acknowledges these losses. Later ones stay reported, because the operator has not seen them.
     pub async fn acknowledge_losses(&self, losses: &Losses) -> Result<(), MdmError> {
         let request = AcknowledgeLossRequest { request: None, revision: losses.revision };
         write_once!(self, Cluster.acknowledge_loss(request)).map(drop)

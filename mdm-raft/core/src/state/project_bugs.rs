@@ -11,7 +11,7 @@ pub(super) enum ProjectBug {
     KeptBytesAreFree,
     /// No command is refused for the quota.
     NoQuota,
-    /// A project's new clients and schedules belong to nobody.
+    /// Clients and schedules that a project creates are not assigned to it.
     NoAdoption,
     /// One project can fill a table.
     NoShares,

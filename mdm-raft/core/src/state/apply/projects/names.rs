@@ -1,6 +1,6 @@
 //! What a project is told about an object outside it: the id, never the name.
 
-use pflex_proto::pb::EntityKind;
+use pflex_proto::{id_in_place_of_name::by_id, pb::EntityKind};
 
 use crate::{
     command::Body,
@@ -31,7 +31,7 @@ impl feature::Projects {
     ) -> CommandRejection {
         let entity = Entity { kind, id: id.into() };
         let name = self.entity_name(entity).unwrap_or_default();
-        refusal(&name).or_outside(self.owner_of(entity), refusal(&by_id(entity)).what)
+        refusal(&name).or_outside(self.owner_of(entity), refusal(&by_id(entity.id)).what)
     }
 
     /// Returns a refusal as `project`, which may be empty, gets it.
@@ -50,7 +50,7 @@ impl feature::Projects {
     pub(in crate::state::apply) fn name_for(&self, project: &str, kind: EntityKind, id: impl Into<u64>) -> String {
         let entity = Entity { kind, id: id.into() };
         let name = self.entity_name(entity);
-        name.map(|name| if self.hides(self.owner_of(entity), project) { by_id(entity) } else { name })
+        name.map(|name| if self.hides(self.owner_of(entity), project) { by_id(entity.id) } else { name })
             .unwrap_or_default()
     }
 
@@ -61,15 +61,12 @@ impl feature::Projects {
             self.entity(kind, name).filter(|entity| has_owner && self.hides(self.owner_of(*entity), project))
         };
         let has_outside = body.references().into_iter().any(|(kind, name)| outside(kind, name).is_some());
-        has_outside.then(|| body.clone().resolved(|kind, name| outside(kind, name).map_or_else(|| name.into(), by_id)))
+        let reference = |kind, name: &str| outside(kind, name).map_or_else(|| name.into(), |entity| by_id(entity.id));
+        has_outside.then(|| body.clone().resolved(reference))
     }
 
     /// Whether `project` must not get the names of the objects of `owner`. Both may be empty.
     pub(in crate::state::apply) fn hides(&self, owner: &str, project: &str) -> bool {
         !project.is_empty() && owner != project && self.has_boundary_rules() && !ProjectBug::NamesOthers.is_planted()
     }
-}
-
-fn by_id(entity: Entity) -> String {
-    format!("id:{}", entity.id)
 }
