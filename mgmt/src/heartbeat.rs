@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use pflex_admin::mdm_read;
-use pflex_common::{clock::wall_ms, host_and_process_info, mdm::MdmClient, net::Endpoint, telemetry::export_failure};
+use pflex_common::{
+    clock::wall_ms, host_and_process_info, mdm::MdmClient, net::Endpoint, program, telemetry::export_failure,
+};
 use pflex_proto::{
     grpc_error_status::Reason,
     pb::{Addresses, ComponentKind, HealthReport, RegisterRequest, liveness_client::LivenessClient},
@@ -33,12 +35,13 @@ pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor:
     let mut is_registered = false;
     loop {
         let result = if is_registered {
+            let report = HealthReport { program: program::report().await, ..report.clone() };
             // Stamp each attempt, or the wait for a leader would look like clock skew.
             let send = |connection| {
                 let report = HealthReport { wall_ms: wall_ms(), export_failure: export_failure(), ..report.clone() };
                 async move { LivenessClient::new(connection).report(report).await }
             };
-            caller.mdm.read(caller.timeouts, send).await.map(drop)
+            caller.mdm.read(caller.timeouts, send).await.map(|reply| program::follow(&reply))
         } else {
             mdm_read!(caller, Discovery.register(register.clone())).map(drop)
         };
@@ -53,7 +56,7 @@ pub(crate) async fn run(name: String, listen: Endpoint, mdm: MdmClient, monitor:
             }
             Err((_, error)) => tracing::debug!(%error, "cannot report to the MDM"),
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(program::report_interval(INTERVAL)).await;
     }
 }
 

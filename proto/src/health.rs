@@ -108,6 +108,16 @@ codes! {
     ServerStale = "server-stale", "check its log and its load";
     /// A server in maintenance is down.
     ServerMaintenance = "server-maintenance", "start it, then run `pflex sds maintenance exit`";
+    /// A node has its [turn](../guides/nodes.md#rebooting), is being removed, or restarts a daemon for an upgrade.
+    NodeChore = "node-chore", "see `pflex node show`";
+    /// The [removal of a node](../guides/nodes.md#removing) cannot continue.
+    ChoreStuck = "chore-stuck", "see `pflex node show`";
+    /// A node or its server has been in maintenance for longer than `maintenance.limit_s`.
+    MaintenanceOverdue = "maintenance-overdue", "run `pflex node maintenance exit`, or `pflex node remove`";
+    /// The leader restarts the daemons for an [upgrade](../guides/upgrades.md#the-procedure).
+    Upgrading = "upgrading", "follow it with `pflex cluster upgrade`";
+    /// An upgrade has stopped at a problem.
+    UpgradeStopped = "upgrade-stopped", "see to the problem, and run `pflex cluster upgrade` again";
     /// A client, or the command line, cannot reach a server.
     ServerUnreachable = "server-unreachable", "check the server and the network path to it";
     /// Two running processes [cannot reach each other](../troubleshooting/network.md); a notice once the link works

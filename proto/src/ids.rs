@@ -53,6 +53,8 @@ macro_rules! id {
 
 id!(/// A member of the MDM Raft group. Never reused, not even after the member is removed.
     MdmId(u64));
+id!(/// A machine. It is random, so that a restored cluster cannot give it to another.
+    NodeId(u64));
 id!(/// A protection domain.
     DomainId(u32));
 id!(/// A storage pool.
@@ -108,6 +110,13 @@ id!(/// A byte offset in a volume.
     ByteOffset(u64));
 id!(/// A number of bytes.
     ByteCount(u64));
+
+impl NodeId {
+    /// Returns the id as users see it.
+    pub fn to_hex(self) -> String {
+        format!("{:016x}", self.0)
+    }
+}
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident) => {

@@ -101,11 +101,11 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Down(args) => done(local::down(args, &options)),
         Command::Mdm(args) => match args.verb {
             Some(verb) => done(env(args.target).block_on(async |env| cluster::mdm::run(verb, env).await)),
-            None => done(daemon::mdm(args.daemon)),
+            None => done(daemon::restartable(|| daemon::mdm(args.daemon))),
         },
         Command::Mgmt(args) => match args.verb {
             Some(verb) => done(env(args.target).block_on(async |env| mgmt::run(verb, env).await)),
-            None => done(daemon::mgmt(args.daemon, args.target)),
+            None => done(daemon::restartable(|| daemon::mgmt(args.daemon, args.target))),
         },
         Command::Attachd(args) => done(daemon::attachd(&args)),
         Command::Completions(args) => done(help::completion_script::run(args)),
@@ -120,11 +120,11 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         }
         Command::Sds(args) => match args.verb {
             Some(verb) => done(env(args.target).block_on(async |env| topology::sds::run(verb, env).await)),
-            None => done(daemon::sds(args.daemon, args.target)),
+            None => done(daemon::restartable(|| daemon::sds(args.daemon, args.target))),
         },
         Command::Sdc(args) => match args.verb {
             Some(verb) => done(env(args.target).block_on(async |env| topology::sdc::run(verb, env).await)),
-            None => done(daemon::sdc(args.daemon, args.target)),
+            None => done(daemon::restartable(|| daemon::sdc(args.daemon, args.target))),
         },
         Command::Status(args) => env(args.target.clone()).block_on(async |env| health::status::run(args, env).await),
         Command::Top(args) => done(env(args.target.clone()).block_on(async |env| top::run(args, env).await)),

@@ -13,6 +13,7 @@ mod join;
 pub(crate) mod join_flags;
 mod legacy_keys;
 mod pid_file;
+mod restart;
 mod systemd_notify;
 
 use std::{error::Error, os::unix::process::CommandExt as _, path::PathBuf, process::Command, time::Duration};
@@ -41,6 +42,7 @@ use pflex_mdm::daemon::{DaemonError, MdmConfig, MdmConfigFile};
 pub(crate) use pflex_mdm::daemon_ports::{MDM_API_PORT, MDM_RAFT_PORT};
 use pflex_mdm_raft::StoreError;
 pub(crate) use pid_file::{PidFile, RunningDaemon};
+pub(crate) use restart::restartable;
 
 /// Flags of each daemon. Every key of the file can be given by `--set KEY=VALUE` or by a variable `PFLEX_<KIND>_<KEY>`.
 #[derive(clap::Args, Debug)]
@@ -244,9 +246,9 @@ fn run_until_stopped<E: Error + Send + Sync + 'static>(
         .build()
         .map_err(|error| Failure::io("start the runtime", error))?;
     let outcome = runtime.block_on(async {
-        let shutdown = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
-        tokio::spawn(systemd_notify::run(shutdown.clone()));
-        daemon(shutdown).await.map_err(|error| fatal_error(kind, &error))
+        let signal = shutdown::on_signal().map_err(|error| Failure::io("install signal handlers", error))?;
+        tokio::spawn(systemd_notify::run(signal.clone()));
+        daemon(restart::or_signal(signal)).await.map_err(|error| fatal_error(kind, &error))
     });
     // A thread stuck in disk IO must not keep the process from exiting.
     runtime.shutdown_timeout(grace);

@@ -62,6 +62,14 @@ pub(crate) async fn request(session: &Session, object: &DrainTarget, cancel: boo
     session.change(&what, Admin::drain, request).await
 }
 
+/// Returns where a drain stands.
+pub(crate) async fn show(session: &Session, object: &DrainTarget) -> Result<DrainReply, Failure> {
+    let what = format!("drain {}", object.label());
+    let (sds, device_id) = object.request_fields();
+    let fresh = Freshness::Linearizable;
+    mdm_read!(session, &what, fresh, Topology.show_drain(ShowDrainRequest { stale: false, sds, device_id }))
+}
+
 /// Shows the progress until no replica is left.
 pub(crate) async fn wait(
     session: &Session,
@@ -94,10 +102,7 @@ pub(crate) async fn wait(
             last_message = missing;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (sds, device_id) = object.request_fields();
-        let fresh = Freshness::Linearizable;
-        reply =
-            mdm_read!(session, &what, fresh, Topology.show_drain(ShowDrainRequest { stale: false, sds, device_id }))?;
+        reply = show(session, object).await?;
         if !reply.draining {
             return Err(Failure::new(Exit::Conflict, format!("{what}: the drain was cancelled")));
         }

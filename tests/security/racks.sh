@@ -1,6 +1,9 @@
 # shellcheck shell=bash disable=SC2154 # It follows host_namespaces.sh.
 size=(--device-size 512MiB)
 name_hosts
+# The upgrade needs a program that it may replace.
+cp "$PROGRAM" program
+PROGRAM=$PWD/program
 intact() { on 3 qemu-io -f raw -c 'read -P 0x5a 0 4M' nbd://127.0.0.1:8005/db; }
 
 # Racks that join in order give the first one the majority.
@@ -83,11 +86,27 @@ pflex 1 volume map db h2 --access ro >output 2>&1
 expect 4 "volume db is mapped to it" pflex 1 node remove h2 --yes
 holds '.draining | not' sds show h2 >output
 pflex 1 volume unmap db h2 >output 2>&1
+# It dies in its turn, which keeps its replicas from being rebuilt.
+expect 0 "while it is stopped, pool default survives no further failure" pflex 1 node maintenance enter h2 --wait
 power_off 2
-await holds '.state == "down"' node show h2
+await holds 'all(.daemons[]; .active | not)' node show h2
 expect 0 "would drain node h2" pflex 1 node remove h2 --dry-run
 expect 0 "node h2 is removed" pflex 1 node remove h2 --yes
 expect 3 "no node with this name" pflex 1 node show h2
+await pflex 1 status --check
+await intact
+
+# The leader restarts every daemon, also itself, after the command has given up.
+starts() { pflex 1 event list --limit 1000 -o json | jq 'map(select(.kind == "node.restart")) | length'; }
+ids=$(pflex 1 node list -o json | jq -c 'map(.id)')
+expect 4 "install 9.0.0 there" pflex 1 cluster upgrade --to 9.0.0 --yes
+expect 8 "the upgrade to 9.0.0 has stopped" pflex 1 status --check
+touch program
+expect 7 "timed out" pflex 1 cluster upgrade --yes --timeout 2s
+await holds 'any(.what | test("upgrade .* has finished"))' event list
+[ "$(starts)" = "$(pflex 1 node list -o json | jq '[.[].daemons[]] | length')" ]
+holds '.restarts == 0' cluster upgrade --yes >output 2>&1
+holds "map(.id) == $ids and all(.id != null)" node list >output
 await pflex 1 status --check
 await intact
 echo passed

@@ -1,4 +1,4 @@
-//! Whole nodes. A removal keeps no state, so a repeated one removes what is left.
+//! Whole nodes, and the upgrade of all. The leader drives both; the plan of a removal is for its checks and its prompt.
 
 use pflex_proto::{
     grpc_error_status::Reason,
@@ -18,6 +18,8 @@ operations! {
     set_witness = Nodes.set_witness(SetNodeWitnessRequest) -> ChangeNodeReply;
     enter_node_maintenance = Nodes.enter_maintenance(NodeMaintenanceRequest) -> ChangeNodeReply;
     exit_node_maintenance = Nodes.exit_maintenance(NodeMaintenanceRequest) -> ChangeNodeReply;
+    remove_node = Nodes.remove(NodeRemovalRequest) -> ChangeNodeReply;
+    upgrade = Nodes.upgrade(UpgradeRequest) -> UpgradeStatus;
 }
 
 /// The steps that remove a node.
@@ -59,8 +61,8 @@ impl Admin {
         row: &NodeRow,
         status: &ClusterStatus,
     ) -> Result<NodeRemoval, MdmError> {
-        // A new host that reuses a dead one's address forms one node with it.
-        if name != row.address && ORDER[..2].iter().any(|kind| daemons_of(row, *kind).count() > 1) {
+        // A new machine with the address and the host name of a dead one forms one node with it.
+        if name != row.address && name != row.id && ORDER[..2].iter().any(|kind| daemons_of(row, *kind).count() > 1) {
             let why = format!(
                 "it has several servers or clients; see `pflex node show {name}`; name the node by its address to \
                  remove all, or use `pflex sds remove` and `pflex sdc remove`"

@@ -21,6 +21,7 @@ pub mod map;
 pub mod mdm;
 pub mod net;
 pub mod networks;
+pub mod program;
 pub mod readiness_signal;
 pub mod registration;
 pub mod rocksdb_wal_checks;

@@ -65,6 +65,7 @@ pub fn sds(sds: &Sds) -> pb::Sds {
         proven_dead: sds.proven_dead,
         maintenance_since_ms: sds.maintenance.map(|since| since.wall_ms),
         protected_since_ms: sds.protected.map(|since| since.wall_ms),
+        node_id: sds.node.unwrap_or_default().get(),
     }
 }
 

@@ -13,6 +13,7 @@ use pflex_common::links::{self, Prober};
 use pflex_common::map;
 use pflex_common::mdm::{CallTimeouts, MdmClient, MdmError};
 use pflex_common::net::Endpoint;
+use pflex_common::program;
 use pflex_common::registration::{self, RegistrationError, Takeover, advertised_address};
 use pflex_common::shutdown::Shutdown;
 use pflex_links::LinkEnd;
@@ -23,8 +24,8 @@ use pflex_proto::pb::discovery_client::DiscoveryClient;
 use pflex_proto::pb::liveness_client::LivenessClient;
 use pflex_proto::pb::tokens_client::TokensClient;
 use pflex_proto::pb::{
-    self, ComponentKind, HealthReport, IoPlan, IssueTokensReply, IssueTokensRequest, Metric, PlannedToken,
-    RegisterRequest,
+    self, ComponentKind, HealthReport, InstalledProgram, IoPlan, IssueTokensReply, IssueTokensRequest, Metric,
+    PlannedToken, RegisterRequest,
 };
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -399,7 +400,10 @@ impl HealthReportTask {
             for (volume, why) in locked.iter().filter(|(volume, _)| !before.contains_key(volume)) {
                 warn!(%volume, "cannot open a mapped volume: {why}");
             }
+            let has_connections = self.nbd.connections() > 0;
+            let installed = program::report().await.map(|it| InstalledProgram { has_connections, ..it });
             let report = HealthReport {
+                program: installed,
                 kind: ComponentKind::Sdc.into(),
                 id: self.identity.sdc.0,
                 name: self.name.clone(),
@@ -445,6 +449,7 @@ impl HealthReportTask {
                     if let Ok(reply) = &outcome {
                         self.links.share_with(reply.clients);
                         networks.share_with(reply.clients);
+                        program::follow(reply);
                     }
                     next = next_report_delay(outcome);
                     promised_ms = if is_asked && next < REPORT_INTERVAL { next.as_millis() as u64 } else { 0 };

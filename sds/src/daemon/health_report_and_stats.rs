@@ -8,6 +8,7 @@ use pflex_common::{
     host_and_process_info,
     map::Watcher,
     mdm::CallTimeouts,
+    program,
     telemetry::{export_failure, http_pages::Health, latency_histogram::Snapshot},
 };
 use pflex_proto::{
@@ -46,6 +47,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
     let mut paths = networks.changes();
     loop {
         paths.mark_unchanged();
+        let installed = program::report().await;
         let row = |(id, disk): (&DeviceId, &DiskInfo)| DiskReport { device_id: id.0, disk: Some(disk.clone()) };
         let disk_reports = disks.borrow_and_update().iter().map(row).collect();
         let reported = problems(&server);
@@ -61,6 +63,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             problems: Some(reported.clone()),
             paths: networks.reports(),
             unreached_witness_ids: unreached.iter().map(|peer| peer.0).collect(),
+            program: installed,
             ..HealthReport::default()
         };
         let call = |connection| {
@@ -68,8 +71,9 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             let request = HealthReport { wall_ms: wall_ms(), ..request.clone() };
             async move { LivenessClient::new(connection).report(request).await }
         };
-        if let Err(error) = server.client.read(REPORT_TIMEOUT, call).await {
-            debug!(%error, "cannot send the health report to the MDM");
+        match server.client.read(REPORT_TIMEOUT, call).await {
+            Ok(reply) => program::follow(&reply),
+            Err(error) => debug!(%error, "cannot send the health report to the MDM"),
         }
         let problems_changed = async {
             while problems(&server) == reported && server.grace.rehearsal().unreached() == unreached {
@@ -77,7 +81,7 @@ pub(super) async fn report(server: Arc<Server>, mut disks: watch::Receiver<Disks
             }
         };
         tokio::select! {
-            () = tokio::time::sleep(INTERVAL) => {}
+            () = tokio::time::sleep(program::report_interval(INTERVAL)) => {}
             Ok(()) = disks.changed() => {}
             Ok(()) = paths.changed() => {}
             () = problems_changed => {}

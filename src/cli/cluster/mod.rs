@@ -10,6 +10,7 @@ mod recovery;
 mod secure;
 mod secure_init;
 mod tls;
+mod upgrade;
 mod upgrade_check;
 
 use std::{path::PathBuf, time::Duration};
@@ -94,6 +95,13 @@ pub(super) enum Verb {
         #[command(subcommand)]
         verb: join_token::Verb,
     },
+    /// Restart the daemons one at a time with the program that is installed on their nodes.
+    #[command(
+        after_help = "Install the new package on all nodes first. The leader does the restarts, so they continue if\n\
+                      this command is interrupted. It stops at the first problem; run it again to resume.\n\n\
+                      Examples:\n  pflex cluster upgrade\n  pflex cluster upgrade --clients --yes"
+    )]
+    Upgrade(upgrade::Args),
     /// Check whether the next host can be upgraded, and show what blocks it.
     #[command(after_help = "Shows the versions in use, and checks stored formats, the quorum, the servers and the\n\
                       placement groups. The exit status is 0 if one host can be restarted now, and 4 if not.\n\n\
@@ -310,6 +318,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::AddNode(args) => mdm::run(mdm::Verb::Add(args), env).await,
         Verb::RemoveNode(args) => mdm::run(mdm::Verb::Remove(args), env).await,
         Verb::ReplaceNode(args) => mdm::run(mdm::Verb::Replace(args), env).await,
+        Verb::Upgrade(args) => upgrade::run(args, env, &session).await,
         Verb::UpgradeCheck(args) => upgrade_check::run(args, env).await,
         Verb::Secure { undo, dry_run } => secure::secure(env, undo, dry_run).await,
         Verb::RotateSecret => {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use pflex_admin::Admin;
 use pflex_mdm_core::command::{NODES_VERSION, releases::command_version_of};
-use pflex_proto::pb::{ComponentKind, NodeMaintenanceRequest};
+use pflex_proto::pb::{ComponentKind, NodeMaintenanceRequest, node_chore};
 
 use super::{NodeArg, daemons_of, fetch};
 use crate::{
@@ -26,16 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
-    /// Prepare a host to be stopped. Refused unless the data and the quorum can do without it.
+    /// Prepare a node to be stopped. Refused unless the data and the quorum can do without it.
     #[command(after_help = "Example:\n  pflex node maintenance enter node2 --wait")]
     Enter {
         #[command(flatten)]
         node: NodeArg,
-        /// Wait for this host's turn [default limit: 24h].
+        /// Wait for this node's turn [default limit: 24h].
         #[arg(long)]
         wait: bool,
     },
-    /// End the host's turn. If it is still down, it is treated as failed from now on.
+    /// End the node's turn once it is back in service. If it is still down, it is treated as failed from now on.
     #[command(after_help = "Example:\n  pflex node maintenance exit node2 --wait")]
     Exit {
         #[command(flatten)]
@@ -62,6 +62,9 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
             };
             poll(limit, enter).await?;
             eprintln!("node {name} is in maintenance and may be stopped");
+            for cost in fetch(session, &name, Freshness::Linearizable).await?.costs_of_turn {
+                eprintln!("while it is stopped, {cost}");
+            }
             Ok(name)
         }
         Verb::Exit { node: NodeArg { name }, wait } => {
@@ -76,7 +79,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv, session: &Session) -> Resu
     }
 }
 
-/// No wait helps a node with several servers, one of fewer than three voters, or a cluster with an MDM of an earlier
+/// No wait helps a node with several servers, one that is being removed, one of fewer than three voters, or a cluster with an MDM of an earlier
 /// release.
 async fn turn_can_come(session: &Session, name: &str) -> Result<bool, Failure> {
     let status = fetch_status(session, Freshness::Linearizable).await?;
@@ -84,6 +87,7 @@ async fn turn_can_come(session: &Session, name: &str) -> Result<bool, Failure> {
     let row = fetch(session, name, Freshness::Linearizable).await?;
     let voters: Vec<_> = status.members.iter().filter(|member| member.role != "learner").map(|it| it.id).collect();
     Ok(daemons_of(&row, ComponentKind::Sds).count() <= 1
+        && row.chore.as_ref().is_none_or(|chore| chore.kind() != node_chore::Kind::Removal)
         && (voters.len() >= 3 || daemons_of(&row, ComponentKind::Mdm).all(|mdm| !voters.contains(&mdm.id)))
         && mdms.all(|mdm| command_version_of(&mdm.version).is_none_or(|version| version >= NODES_VERSION)))
 }
@@ -114,6 +118,9 @@ pub(super) async fn poll(
 /// Says why the node is not fully back in service.
 async fn missing(session: &Session, what: &str, name: &str) -> Result<Option<String>, Failure> {
     let row = fetch(session, name, Freshness::Linearizable).await?;
+    if let Some(chore) = row.chore.as_ref().filter(|chore| chore.kind() == node_chore::Kind::Return) {
+        return Ok(Some(format!("node {name} is {}", chore.description)));
+    }
     for server in daemons_of(&row, ComponentKind::Sds) {
         if let Some(why) = not_ready_reason(session, what, &server.name).await? {
             return Ok(Some(format!("node {name}: {why}")));

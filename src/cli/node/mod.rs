@@ -1,4 +1,4 @@
-//! `pflex node`: whole hosts, with all their daemons and disks.
+//! `pflex node`: whole machines, with all their daemons and disks.
 
 mod maintenance;
 mod remove;
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use pflex_admin::{Admin, mdm_read, node::daemons_of};
-use pflex_proto::pb::{NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
+use pflex_proto::pb::{NodeChore, NodeDaemon, NodeRow, SetNodeFaultSetRequest, SetNodeWitnessRequest};
 
 use crate::{
     base::{error::Failure, units::format_size},
@@ -22,13 +22,13 @@ use crate::{
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum Verb {
-    /// List the hosts.
+    /// List the nodes.
     #[command(after_help = "Example:\n  pflex node list -o wide")]
     List {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Show a host, with its daemons and disks.
+    /// Show a node, with its daemons and disks.
     #[command(after_help = "Example:\n  pflex node show node2")]
     Show {
         #[command(flatten)]
@@ -36,7 +36,7 @@ pub(crate) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
-    /// Change a host's fault set, or make it a witness. Replicas and votes follow by themselves.
+    /// Change a node's fault set, or make it a witness. Replicas and votes follow by themselves.
     #[command(after_help = "Examples:\n  pflex node set node1 --fault-set rack1\n  pflex node set mdm5 --witness true")]
     Set {
         #[command(flatten)]
@@ -44,19 +44,22 @@ pub(crate) enum Verb {
         #[command(flatten)]
         changes: Changes,
     },
-    /// Take a turn to stop a host, or end it.
+    /// Take a turn to stop a node, or end it.
     #[command(
         subcommand,
         arg_required_else_help = true,
         after_help = "Example:\n  pflex node maintenance enter node2 --wait\n  pflex node maintenance exit node2 --wait"
     )]
     Maintenance(maintenance::Verb),
-    /// Drain a host, and remove its server, client, console and MDM from the cluster. The host may be dead.
-    #[command(after_help = "Waits for the drain, by default for 24h. After an interruption, run it again.\n\n\
-        Example:\n  pflex node remove node3")]
+    /// Drain a node, and remove its server, client, console and MDM from the cluster. The node may be dead.
+    #[command(after_help = "Waits by default for 24h. The removal continues if this command is interrupted.\n\n\
+        Examples:\n  pflex node remove node3\n  pflex node remove node3 --cancel")]
     Remove {
         #[command(flatten)]
         node: NodeArg,
+        /// Keep a node that is being removed. Daemons that are already removed stay so.
+        #[arg(long, conflicts_with = "dry_run")]
+        cancel: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -64,7 +67,7 @@ pub(crate) enum Verb {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct NodeArg {
-    /// Its name, its address, or the name of one of its daemons.
+    /// Its name, id or address, or the name of one of its daemons.
     #[arg(value_name = "NODE", add = NameKind::Nodes.candidates())]
     name: String,
 }
@@ -72,10 +75,10 @@ pub(crate) struct NodeArg {
 #[derive(clap::Args, Debug)]
 #[group(required = true, multiple = true)]
 pub(crate) struct Changes {
-    /// The hosts that fail together with it, such as its rack. A new name creates the fault set.
+    /// The nodes that fail together with it, such as its rack. A new name creates the fault set.
     #[arg(long, value_name = "NAME", add = NameKind::FaultSets.candidates())]
     fault_set: Option<String>,
-    /// It fails independently of all other hosts.
+    /// It fails independently of all other nodes.
     #[arg(long, conflicts_with = "fault_set")]
     no_fault_set: bool,
     /// Whether its MDM hands leadership on, as at a distant third site.
@@ -112,7 +115,8 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let name = maintenance::run(verb, env, &session).await?;
             env.print(&show(&name, Freshness::Linearizable).await?)
         }
-        Verb::Remove { node, confirm } => remove::run(env, &session, &node.name, confirm).await,
+        Verb::Remove { node, cancel: true, .. } => remove::cancel(&session, &node.name).await,
+        Verb::Remove { node, cancel: false, confirm } => remove::run(env, &session, &node.name, confirm).await,
     }
 }
 
@@ -132,7 +136,6 @@ fn record(row: &NodeRow) -> Record {
             ("role", text(&daemon.role).into()),
         ])
     };
-    let daemons: Vec<_> = row.daemons.iter().map(NodeDaemon::label).collect();
     let disks = row.devices.iter().map(|device| {
         let state = if device.alive { "in service" } else { "down" };
         format!("device {} ({}): {}, {state}", device.id, device.path, format_size(device.capacity_bytes))
@@ -140,19 +143,34 @@ fn record(row: &NodeRow) -> Record {
     let releases: BTreeSet<_> = row.daemons.iter().filter_map(|daemon| text(&daemon.version)).collect();
     Record::named(&row.name)
         .column("name", "NAME", &row.name)
+        .wide("id", "ID", text(&row.id))
         .column("state", "STATE", &row.state)
         .column("address", "ADDRESS", text(&row.address))
         .wide("networks", "NETWORKS", Value::names(row.networks.clone()))
         .wide("host_name", "HOST NAME", text(&row.host_name))
         .column("fault_set", "FAULT SET", text(&row.fault_set))
         .wide("witness", "WITNESS", row.witness)
-        .column(
-            "daemons",
-            "DAEMONS",
-            Value::List(row.daemons.iter().map(daemon).collect()).labelled(daemons.join(", ")),
-        )
+        .column("daemons", "DAEMONS", Value::List(row.daemons.iter().map(daemon).collect()).labelled(daemon_list(row)))
         .column("devices", "DEVICES", row.devices.len())
         .column("capacity_bytes", "CAPACITY", Value::Bytes(row.devices.iter().map(|it| it.capacity_bytes).sum()))
         .detail("disks", "DISKS", Value::sentences(disks.collect()))
         .column("releases", "RELEASE", Value::names(releases.into_iter().collect()))
+        .wide("chore", "CHORE", row.chore.as_ref().map(describe))
+}
+
+fn describe(chore: &NodeChore) -> String {
+    match chore.remedy.as_str() {
+        "" => chore.description.clone(),
+        remedy => format!("{}; {remedy}", chore.description),
+    }
+}
+
+/// Names the daemons. Those of one kind are counted, unless something tells them apart.
+fn daemon_list(row: &NodeRow) -> String {
+    let labels: Vec<_> = row.daemons.iter().map(NodeDaemon::label).collect();
+    let counted = |same: &[String]| match same {
+        [one] => one.clone(),
+        _ => format!("{} {}", same.len(), same[0]),
+    };
+    labels.chunk_by(PartialEq::eq).map(counted).collect::<Vec<_>>().join(", ")
 }

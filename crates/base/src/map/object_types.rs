@@ -3,8 +3,8 @@
 use pflex_proto::{
     auth::io_token::TokenMode,
     ids::{
-        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LayerId, PgIndex, PoolId, SdcId, SdsId,
-        VolumeEpoch, VolumeId, VtreeId,
+        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LayerId, NodeId, PgIndex, PoolId, SdcId,
+        SdsId, VolumeEpoch, VolumeId, VtreeId,
     },
     pb,
     pg_config::MalformedMessage,
@@ -55,6 +55,8 @@ pub struct SdsInfo {
     pub domain: DomainId,
     /// The server's fault set: the servers that may fail together with it.
     pub fault_set: FaultSetId,
+    /// The server's node; 0 if the MDMs have not recorded it.
+    pub node: NodeId,
     /// The server's data-plane address; `None` before its first registration.
     pub data: Option<Endpoint>,
     /// The server's control-plane address.
@@ -233,6 +235,7 @@ impl TryFrom<pb::Sds> for SdsInfo {
             name: sds.name,
             domain: DomainId(sds.domain_id),
             fault_set: FaultSetId(sds.fault_set_id),
+            node: NodeId(sds.node_id),
             data: addresses.data.parse().ok(),
             control: addresses.control.parse().ok(),
             management: addresses.management.parse().ok(),

@@ -107,6 +107,7 @@ impl From<&SdsInfo> for pb::Sds {
             name: sds.name.clone(),
             domain_id: sds.domain.0,
             fault_set_id: sds.fault_set.0,
+            node_id: sds.node.0,
             addresses: Some(pb::Addresses { data, control, management, ..Default::default() }),
             alive: sds.alive,
             proven_dead: sds.proven_dead,

@@ -64,6 +64,8 @@ pub const PROJECTS_VERSION: u32 = 11;
 pub const POINT_TIME_VERSION: u32 = 11;
 /// The Raft command version that introduced content checks: the new block checksum, and verified replicas.
 pub const CONTENT_CHECKS_VERSION: u32 = 12;
+/// The Raft command version that introduced the rows of nodes, their chores, and the cluster's upgrade.
+const CHORES_VERSION: u32 = 12;
 
 /// The Raft command version assumed for an MDM that reports none.
 pub const FIRST_VERSION: u32 = 2;
@@ -77,6 +79,10 @@ impl Body {
     /// That is the command's option `since`, unless it sets a field that came later. The first arm that matches wins.
     pub fn since(&self) -> u32 {
         match self {
+            Self::ChangeNode(change) if change.node_id != 0 => CHORES_VERSION,
+            Self::ChangeSettings(change) if change.entries.iter().any(|it| it.key.starts_with("maintenance.")) => {
+                CHORES_VERSION
+            }
             Self::MoveCopies(moves) if moves.kind() == proto::MoveKind::KeepSource => CONTENT_CHECKS_VERSION,
             Self::RecordEvent(event) if event.kind() == proto::record_event::Kind::Grace => CONTENT_CHECKS_VERSION,
             Self::ChangeUser(proto::ChangeUser { project: Some(_), .. }) => PROJECTS_VERSION,

@@ -3,6 +3,7 @@
 //! `status`, `why`, the metrics and the console's alerts render these findings, and judge nothing themselves.
 
 pub mod backups;
+mod chores;
 mod components;
 mod erasure;
 pub mod fault_sets;
@@ -66,6 +67,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
     found.extend(seen.state.all_pools().flat_map(|pool| pools::findings(&seen, pool)));
     found.extend(fault_sets::findings(seen.state, seen.quorum));
     found.extend(networks::findings(seen.state));
+    found.extend(chores::findings(&seen));
     found.extend(seen.state.large_trees().filter_map(|tree| trees::finding(&seen, tree)));
     for finding in seen.reported {
         // The lag of an MDM that is down adds nothing.

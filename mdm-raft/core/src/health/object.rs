@@ -20,6 +20,7 @@ pflex_proto::spelled! {
         Host = "host",
         Mdm = "mdm",
         Mgmt = "mgmt",
+        Node = "node",
         Peer = "peer",
         Pg = "pg",
         Pool = "pool",

@@ -2,6 +2,7 @@
 //! service calls it and proposes them.
 
 pub mod barrier;
+pub mod chores;
 pub mod flatten;
 pub mod links;
 pub mod maintenance;

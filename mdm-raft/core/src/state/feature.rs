@@ -163,8 +163,9 @@ features! {
         shares: ConfigRow;
         calls: pgs_mut: Pgs, verification_mut: Verification;
     }
-    /// The hosts that daemons run on, which the API calls nodes.
+    /// The machines that daemons run on, their chores, and the cluster's upgrade.
     Nodes: nodes, nodes_mut {
+        owns: NodeRecord in node_records, Upgrade in upgrades;
         updates: Sds;
         shares: ConfigRow;
         calls: pgs_mut: Pgs, rebuild_mut: Rebuild, topology_mut: Topology;

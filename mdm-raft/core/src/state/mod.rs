@@ -165,6 +165,8 @@ pub struct State {
     shared_alerts: Tracked<model::SharedAlerts>,
     projects: Tracked<model::Project>,
     differences: Tracked<model::Difference>,
+    node_records: Tracked<model::NodeRecord>,
+    upgrades: Tracked<model::Upgrade>,
     /// Indexes from object names to ids, derived from the tables after each apply and at load.
     names: NameIndex,
     /// Per-pool totals such as capacity, derived from the tables and never stored.
@@ -178,7 +180,7 @@ macro_rules! each_table {
             sdcs control_daemons history metadata health heartbeats metrics pgs volumes trees barriers policies
             reported_trees catalog_parts jobs mappings properties tokens bad_tokens events pg_reports accounts
             authorities authority_keys join_tokens backups peers replications host_secrets shared_alerts projects
-            differences);
+            differences node_records upgrades);
     }};
     (@ $state:expr, $table:ident => $code:expr; $($field:ident)*) => {
         let State { $($field,)* names: _, totals: _ } = $state;

@@ -60,8 +60,8 @@ tables! {
     PlacementGroups = "replicas",
     /// Volumes.
     Volumes = "volumes",
-    /// Volume trees, snapshot barriers, schedules, catalog parts, backups, peers, replications, projects, and chunks
-    /// whose replicas differ.
+    /// Volume trees, snapshot barriers, schedules, catalog parts, backups, peers, replications, projects, nodes,
+    /// and chunks whose replicas differ.
     DataProtection = "snapshots",
     /// Rebuild, drain and rebalance jobs.
     RebuildJobs = "rebuild_jobs",

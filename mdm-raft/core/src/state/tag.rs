@@ -65,6 +65,8 @@ pub enum Tag {
     DiffersIn(PgId),
     /// A device of this server.
     DeviceOf(SdsId),
+    /// A node that has a chore.
+    InChore,
 }
 
 /// Stands for a name or key in a tag.

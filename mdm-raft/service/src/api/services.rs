@@ -24,8 +24,8 @@ use super::{
         token_usage::TokenUsage, users::UsersService,
     },
     cluster::{
-        component_registry::DiscoveryService, content_checks::ContentChecks, log_filter::LogFilterService,
-        membership::Membership, nodes::NodesService, service::ClusterService,
+        chores::Chores, component_registry::DiscoveryService, content_checks::ContentChecks,
+        log_filter::LogFilterService, membership::Membership, nodes::NodesService, service::ClusterService,
     },
     device_conversion::Devices,
     dry_run::DryRuns,
@@ -65,6 +65,7 @@ pub(crate) struct Services {
     pub(super) alerts: AlertsService,
     pub(crate) backups: BackupService,
     pub(super) barriers: Barriers,
+    pub(super) chores: Chores,
     pub(super) cluster: ClusterService,
     pub(super) comparisons: Comparisons,
     pub(super) content_checks: ContentChecks,
@@ -120,6 +121,7 @@ impl Services {
         let alerts = AlertsService::new(mdm);
         let usage = TokenUsage::new(mdm);
         let membership = Membership::new(mdm);
+        let chores = Chores::new(mdm, &membership);
         let volume_keys = VolumeKeysService::new(mdm);
         let backups = BackupService::new(mdm, &workers);
         let former_mdms = FormerMdms::new(mdm);
@@ -146,13 +148,13 @@ impl Services {
         Self {
             cluster: ClusterService::new(mdm, &membership, &health, &admission),
             discovery: DiscoveryService::new(mdm),
-            heartbeats: Heartbeats::new(mdm, &workers, &devices, &links, &grace, &comparisons),
+            heartbeats: Heartbeats::new(mdm, &workers, &devices, &links, &grace, &comparisons, &chores),
             insight: InsightService::new(mdm, &replication, &health, &links),
             joining: JoiningService::new(mdm),
             lists: ListsService::new(&admin, &work),
             log_filters: LogFilterService::new(mdm, reporter),
             map: MapService::new(mdm),
-            nodes: NodesService::new(mdm, &membership),
+            nodes: NodesService::new(mdm, &membership, &chores),
             nvme_hosts: NvmeHostsService::new(mdm, &gateways),
             placement: PlacementService::new(mdm, &links),
             projects: ProjectsService::new(mdm),
@@ -172,6 +174,7 @@ impl Services {
             alerts,
             backups,
             barriers,
+            chores,
             comparisons,
             content_checks,
             former_mdms,
@@ -197,6 +200,7 @@ impl Services {
         tokio::spawn(self.barriers.clone().run());
         tokio::spawn(self.schedules.clone().run());
         tokio::spawn(self.membership.clone().tend());
+        tokio::spawn(self.chores.clone().run());
         tokio::spawn(self.content_checks.clone().begin_when_ready());
         tokio::spawn(self.former_mdms.clone().run());
         tokio::spawn(self.health.clone().detect_stalls());

@@ -298,7 +298,7 @@ impl RebalanceInputs {
 
 /// Returns the bytes used by all replicas of each pool whose devices have reported. The command uses them to check
 /// capacity again when it is applied.
-fn pool_usage(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolUse> {
+pub(super) fn pool_usage(state: &State, device_reports: &DeviceReports) -> Vec<proto::PoolUse> {
     let row = |pool: &Pool| {
         let space = state.capacity().pool_space(pool, device_reports);
         let bytes = pool.raw_bytes(space.used.get());

@@ -8,6 +8,7 @@ use pflex_common::{
     links::{Prober, Target},
     mdm::{CallTimeouts, MdmClient},
     net::{Dial as _, Endpoint},
+    program,
     shutdown::Shutdown,
     telemetry::export_failure,
 };
@@ -76,6 +77,7 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
         loop {
             wait_for_membership(&group, &client).await;
             let disk = disk_shortage(&group).await;
+            let installed = program::report().await;
             paths.mark_unchanged();
             let sent = client.read(timeouts, |connection| {
                 let report = HealthReport {
@@ -85,19 +87,21 @@ pub(super) async fn announce(announcement: Announcement, group: RaftGroup, shutd
                     export_failure: export_failure(),
                     links: links.messages(),
                     paths: networks.reports(),
+                    program: installed.clone(),
                     ..report.clone()
                 };
                 async move { LivenessClient::new(connection).report(report).await }
             });
-            if let Err(error) = sent.await {
-                tracing::debug!(%error, "cannot send a health report to the leader");
+            match sent.await {
+                Ok(reply) => program::follow(&reply),
+                Err(error) => tracing::debug!(%error, "cannot send a health report to the leader"),
             }
             // Report a disk space shortage or a bad link every second, so that the leader, also a new one, learns
             // promptly of its start and end.
             let has_bad_link = || links.reports().iter().any(Report::is_bad);
             let had_bad_link = has_bad_link();
             let term = group.leader().get().term;
-            for _ in 0..REPORT_EVERY.as_secs() {
+            for _ in 0..program::report_interval(REPORT_EVERY).as_secs() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 let has_news = had_bad_link || has_bad_link() || group.leader().get().term != term;
                 let has_news = has_news || paths.has_changed().unwrap_or(false);

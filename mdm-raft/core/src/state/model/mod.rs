@@ -13,8 +13,9 @@ mod volume;
 mod volume_backup;
 
 pub use crate::pb::pflex::mdm::rows::v1::{
-    DataLoss, HostClaim, HostSecrets, Incoming, IncomingVolume, MdmHost, NvmeGateway, NvmeHost, Peer, PeerKeys,
-    PeerWorker, Point, RemovedHost, Replication, ReplicationMember, data_loss::Cause as LossCause,
+    Chore, DaemonId, DataLoss, HostClaim, HostSecrets, Incoming, IncomingVolume, MdmHost, NodeRecord, NvmeGateway,
+    NvmeHost, Peer, PeerKeys, PeerWorker, Point, RemovedHost, Replication, ReplicationMember, Upgrade,
+    chore::Kind as ChoreKind, data_loss::Cause as LossCause, upgrade::State as UpgradeState,
 };
 pub use audit_event::{Event, EventPart, GRACE_EVENT, ObjectEvent, Severity};
 pub use auth::{

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use pflex_erasure::Scheme;
 use pflex_proto::{
     ids::{
-        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, PgIndex, PoolId, ProcessId,
-        Revision, SdcId, SdsId,
+        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, NodeId, PgIndex, PoolId,
+        ProcessId, Revision, SdcId, SdsId,
     },
     pb::Compression,
     rebuild_policy::RebuildPolicy,
@@ -263,6 +263,8 @@ pub struct Sds {
     /// When protected maintenance was requested; `None` once it has ended. All replicas move away before `maintenance`
     /// is set.
     pub protected: Option<Moment>,
+    /// The node that the server was last seen on. The catalogs have it, so the id outlives the MDMs.
+    pub node: Option<NodeId>,
 }
 
 impl Sds {

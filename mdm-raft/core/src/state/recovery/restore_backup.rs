@@ -392,6 +392,7 @@ impl State {
         self.config.remove(ConfigKey::RemovedMdms);
         self.config.remove(ConfigKey::SpareMdms);
         self.config.remove(ConfigKey::MdmHosts);
+        self.nodes_mut().forget_chores_and_mdms();
         // The terms hold only within a generation. The leader makes new ones once the recovery has ended.
         self.config.remove(ConfigKey::Grace);
     }

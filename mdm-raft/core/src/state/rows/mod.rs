@@ -13,6 +13,7 @@ mod health;
 mod io_tokens;
 mod joining;
 mod key_encoding;
+mod node;
 mod pg;
 mod pg_reports;
 mod project;

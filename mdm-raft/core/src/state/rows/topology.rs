@@ -2,8 +2,8 @@
 
 use pflex_proto::{
     ids::{
-        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, PgIndex, PoolId, ProcessId,
-        Revision, SdcId, SdsId,
+        ByteCount, DeviceId, DeviceUuid, DomainId, FaultSetId, Incarnation, LogTime, NodeId, PgIndex, PoolId,
+        ProcessId, Revision, SdcId, SdsId,
     },
     rebuild_policy::{RebuildMode, RebuildPolicy},
 };
@@ -262,6 +262,7 @@ impl Row for Sds {
             proven_dead: self.proven_dead,
             maintenance: self.maintenance.map(moment_row),
             protected: self.protected.map(moment_row),
+            node: self.node.map_or(0, NodeId::get),
         })
     }
 
@@ -279,6 +280,7 @@ impl Row for Sds {
             proven_dead: row.proven_dead,
             maintenance: row.maintenance.map(moment),
             protected: row.protected.map(moment),
+            node: (row.node != 0).then_some(NodeId(row.node)),
         })
     }
 }

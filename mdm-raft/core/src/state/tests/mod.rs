@@ -2,6 +2,7 @@
 
 mod auth;
 mod capacity;
+mod chores;
 mod cluster;
 mod erasure;
 mod health;

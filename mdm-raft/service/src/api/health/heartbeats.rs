@@ -31,6 +31,7 @@ use crate::{
     api::{
         Call, Mdm,
         auth::grace::Grace,
+        cluster::chores::Chores,
         device_conversion::{self, Devices},
         transfer_workers::Workers,
         volume::keys,
@@ -67,6 +68,7 @@ pub(crate) struct Heartbeats {
     links: Links,
     grace: Grace,
     comparisons: Comparisons,
+    chores: Chores,
 }
 
 #[tonic::async_trait]
@@ -139,6 +141,8 @@ impl LivenessService for Heartbeats {
             self.workers.record_client_io(component.id.into(), &metrics);
         }
         self.mdm.reports().record(component, process, metrics, next);
+        let is_upgrading = self.chores.record_program(process, report.program);
+        let restart = self.mdm.read_local(|state| state.nodes().is_to_restart(process));
         let progress = match component.kind {
             Kind::Sdc => ProgressReport {
                 map_revision: report.map_revision,
@@ -188,7 +192,8 @@ impl LivenessService for Heartbeats {
             Kind::Sdc => MIN_REPORT_MS.max(clients.into()),
             Kind::Mdm | Kind::Sds | Kind::Mgmt => 0,
         };
-        Ok(Response::new(HealthReportReply { log_time_ms: self.mdm.leader_log_time(term)?.get(), next_ms, clients }))
+        let log_time_ms = self.mdm.leader_log_time(term)?.get();
+        Ok(Response::new(HealthReportReply { log_time_ms, next_ms, clients, is_upgrading, restart }))
     }
 
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveReply>, Status> {
@@ -247,6 +252,7 @@ impl Heartbeats {
         links: &Links,
         grace: &Grace,
         comparisons: &Comparisons,
+        chores: &Chores,
     ) -> Self {
         Self {
             mdm: mdm.clone(),
@@ -255,6 +261,7 @@ impl Heartbeats {
             links: links.clone(),
             grace: grace.clone(),
             comparisons: comparisons.clone(),
+            chores: chores.clone(),
         }
     }
 

@@ -163,7 +163,7 @@ fn differs(now: &ClusterMap, before: &ClusterMap) -> bool {
     fn any<K: TableKey, V: Clone + PartialEq>(now: &Table<K, V>, before: &Table<K, V>) -> bool {
         !now.changed_since(before).is_empty()
     }
-    let server = |sds: &Arc<SdsInfo>| (sds.name.clone(), sds.domain, sds.fault_set);
+    let server = |sds: &Arc<SdsInfo>| (sds.name.clone(), sds.domain, sds.fault_set, sds.node);
     let device = |device: &DeviceInfo| (device.sds, device.pool);
     let servers = now.sds.changed_since(&before.sds);
     let devices = now.devices.changed_since(&before.devices);

@@ -59,6 +59,8 @@ impl Access<'_> {
             | Body::ChangeUser(proto::ChangeUser { role: None, disabled: None, project: None, .. })
             | Body::AdoptFormat(_)
             | Body::BeginContentChecks(_)
+            | Body::RecordNodes(_)
+            | Body::ChangeUpgrade(_)
             | Body::NoteLayerSupport(_) => Ok(()),
 
             Body::CreateVolume(create) => self.own_or_free(EntityKind::Volume, &create.name),

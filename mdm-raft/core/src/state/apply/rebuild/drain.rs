@@ -32,8 +32,6 @@ impl feature::Rebuild {
     pub(in crate::state::apply) fn drain(&mut self, context: Context, drain: &proto::Drain) -> Effect {
         let (object, devices) = self.devices_to_drain(drain)?;
         let refuse = |what: &str| Err(CommandRejection::new(ErrorCode::Precondition, object.clone(), what));
-        let pools: BTreeSet<PoolId> =
-            devices.iter().filter_map(|id| self.devices.get(*id).and_then(|device| device.pool)).collect();
         if drain.cancel {
             let own: BTreeSet<DeviceId> =
                 devices.iter().copied().filter(|id| self.is_draining_permanently(*id)).collect();
@@ -57,6 +55,7 @@ impl feature::Rebuild {
             self.cancel_moves_from(|state, leaving| {
                 devices.contains(&leaving) && !state.rebuild().is_draining(leaving)
             });
+            self.place_pools_of(&devices);
         } else {
             if self.is_recovering() {
                 return refuse("the cluster is recovering from a backup; try again after `pflex cluster end-recovery`");
@@ -67,22 +66,31 @@ impl feature::Rebuild {
             if let Err(why) = self.check_can_evacuate(&devices, &drain.used, State::candidates_after_maintenance) {
                 return refuse(&why);
             }
-            let since = context.moment();
-            for id in &devices {
-                if !self.is_draining_permanently(*id) {
-                    self.update::<Device>(*id, |device| {
-                        device.draining = Some(since);
-                        device.drain_is_temporary = false;
-                        device.needs_refill = false;
-                    });
-                }
-            }
-            self.cancel_moves_to(&devices);
+            self.drain_devices(context, &devices);
         }
-        // The PGs of pools that hold no data yet are placed again, without the drained devices or, after a cancel, with
-        // them.
-        pools.into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
         done(0_u64)
+    }
+
+    /// Begins a drain that [`check_can_evacuate`](Self::check_can_evacuate) has admitted.
+    pub(in crate::state::apply) fn drain_devices(&mut self, context: Context, devices: &BTreeSet<DeviceId>) {
+        let since = context.moment();
+        for id in devices {
+            if !self.is_draining_permanently(*id) {
+                self.update::<Device>(*id, |device| {
+                    device.draining = Some(since);
+                    device.drain_is_temporary = false;
+                    device.needs_refill = false;
+                });
+            }
+        }
+        self.cancel_moves_to(devices);
+        self.place_pools_of(devices);
+    }
+
+    /// Places the PGs of pools that hold no data yet again: without drained devices, or with them after a cancel.
+    fn place_pools_of(&mut self, devices: &BTreeSet<DeviceId>) {
+        let pools: BTreeSet<PoolId> = devices.iter().filter_map(|id| self.devices.get(*id)?.pool).collect();
+        pools.into_iter().for_each(|pool| self.pgs_mut().place_pool(pool));
     }
 
     pub(in crate::state::apply) fn drain_event(drain: &proto::Drain) -> AuditEvent {

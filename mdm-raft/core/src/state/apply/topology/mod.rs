@@ -1,5 +1,6 @@
 //! Creating and deleting domains, pools, SDSs and SDCs. Deleting is refused while anything uses the object.
 
+mod chores;
 mod device_adoption;
 pub(super) mod device_registration;
 pub(super) mod device_reset;
@@ -175,6 +176,7 @@ impl feature::Topology {
             proven_dead: false,
             maintenance: None,
             protected: None,
+            node: None,
         });
         created(id.get(), false)
     }

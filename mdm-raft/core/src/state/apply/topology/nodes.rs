@@ -14,20 +14,22 @@ use crate::{
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, validate},
         erasure::describe_fault_domains,
         feature,
-        model::{MdmHost, Pool, Sds},
+        model::{ChoreKind, MdmHost, Pool, Sds},
         rows::config::{ConfigKey, ConfigRow},
     },
 };
 
 /// The daemons that a command names.
-struct Target<'a> {
-    name: &'a str,
-    servers: Vec<Sds>,
-    mdms: &'a [u64],
+pub(super) struct Target<'a> {
+    /// The key of the node's row; 0 if it has none.
+    pub(super) id: u64,
+    pub(super) name: &'a str,
+    pub(super) servers: Vec<Sds>,
+    pub(super) mdms: &'a [u64],
 }
 
 impl Target<'_> {
-    fn refusal(&self, what: impl Into<String>) -> CommandRejection {
+    pub(super) fn refusal(&self, what: impl Into<String>) -> CommandRejection {
         CommandRejection::new(ErrorCode::Precondition, format!("node {}", self.name), what)
     }
 }
@@ -38,25 +40,32 @@ impl feature::Nodes {
         let daemons = command.daemons.clone().unwrap_or_default();
         let server = |id: &u32| self.sds(SdsId(*id)).cloned().ok_or_else(|| validate::not_found("node", &name));
         let servers = daemons.sds_ids.iter().map(server).collect::<Result<_, _>>()?;
-        let target = Target { name: &name, servers, mdms: &daemons.mdm_ids };
+        let target = Target { id: command.node_id, name: &name, servers, mdms: &daemons.mdm_ids };
+        self.check_chore_permits(&target, command)?;
         match &command.change {
             Some(Change::FaultSet(set)) => self.set_fault_set(&target, set)?,
             Some(Change::Witness(true)) if target.mdms.is_empty() => return Err(target.refusal("it runs no MDM")),
             Some(Change::Witness(witness)) => self.change_mdm_nodes(target.mdms, |node| node.witness = *witness),
-            Some(Change::EnterMaintenance(seen)) => self.enter_maintenance(context, &target, seen)?,
-            Some(Change::ExitMaintenance(_)) => {
-                for sds in target.servers.iter().filter(|sds| sds.maintenance.is_some() || sds.protected.is_some()) {
-                    self.topology_mut()
-                        .exit_maintenance(context, &proto::ExitMaintenance { name: sds.name.clone() })?;
-                }
-                self.change_mdm_nodes(target.mdms, |node| node.maintenance = false);
+            Some(Change::EnterMaintenance(seen)) => {
+                self.enter_maintenance(context, &target, seen)?;
+                self.begin_turn(context, &target);
             }
+            Some(Change::ExitMaintenance(_)) => {
+                self.exit_maintenance(context, &target)?;
+                self.end_chore(&target, |kind| kind != ChoreKind::Removal);
+            }
+            Some(Change::BeginReturn(_)) => self.begin_return(context, &target),
+            Some(Change::BeginRemoval(begin)) => self.begin_removal(context, &target, begin)?,
+            Some(Change::CancelRemoval(_)) => self.cancel_removal(context, &target)?,
+            Some(Change::EndRemoval(_)) => self.end_chore(&target, |kind| kind == ChoreKind::Removal),
+            Some(Change::BeginRestart(begin)) => self.begin_restart(context, &target, begin)?,
+            Some(Change::Obstacle(why)) => self.record_obstacle(&target, why),
             None => return Err(validate::invalid(format!("node {name}"), "the command changes nothing")),
         }
         done(0_u64)
     }
 
-    pub(in crate::state::apply) fn change_node_event(command: &proto::ChangeNode) -> Option<AuditEvent> {
+    pub(in crate::state::apply) fn change_node_event(&self, command: &proto::ChangeNode) -> Option<AuditEvent> {
         let (kind, what) = match command.change.as_ref()? {
             Change::FaultSet(set) if set.is_empty() => ("node.fault-set", "is in no fault set".to_owned()),
             Change::FaultSet(set) => ("node.fault-set", format!("is in fault set {set}")),
@@ -64,6 +73,15 @@ impl feature::Nodes {
             Change::Witness(false) => ("node.witness", "is no witness".to_owned()),
             Change::EnterMaintenance(_) => ("node.maintenance", "is in maintenance and may be stopped".to_owned()),
             Change::ExitMaintenance(_) => ("node.maintenance", "is no longer in maintenance".to_owned()),
+            Change::BeginReturn(_) => ("node.maintenance", "leaves maintenance once it is back in service".to_owned()),
+            Change::BeginRemoval(_) => ("node.remove", "is being removed".to_owned()),
+            Change::CancelRemoval(_) => ("node.remove", "is no longer being removed".to_owned()),
+            Change::EndRemoval(_) => ("node.remove", "was removed".to_owned()),
+            Change::BeginRestart(begin) => {
+                ("node.restart", format!("restarts {} for the upgrade", self.label_of(begin.daemon?)))
+            }
+            Change::Obstacle(why) if why.is_empty() => return None,
+            Change::Obstacle(why) => ("node.remove", format!("cannot be removed now: {why}")),
         };
         Some(AuditEvent::new(kind, format!("node {}", command.name), what))
     }
@@ -102,6 +120,14 @@ impl feature::Nodes {
             }
             [..] => return Err(target.refusal("it runs several servers; use `pflex sds maintenance` for each")),
         }
+        Ok(())
+    }
+
+    pub(super) fn exit_maintenance(&mut self, context: Context, target: &Target<'_>) -> Result<(), CommandRejection> {
+        for sds in target.servers.iter().filter(|sds| sds.maintenance.is_some() || sds.protected.is_some()) {
+            self.topology_mut().exit_maintenance(context, &proto::ExitMaintenance { name: sds.name.clone() })?;
+        }
+        self.change_mdm_nodes(target.mdms, |node| node.maintenance = false);
         Ok(())
     }
 

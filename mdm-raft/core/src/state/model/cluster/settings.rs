@@ -55,6 +55,8 @@ settings! {
         "a component is down after this long without a health report";
     MdmReplaceAfter = "mdm.replace_after_ms", 30_000, 0..=86_400_000,
         "a spare MDM gets a vote when a voter has been down, slow, cut off or missing for this long; 0: never";
+    TurnLimit = "maintenance.limit_s", 3_600, 10..=2_592_000,
+        "a node or server that is in maintenance for longer than this raises a warning";
     GraceLength = "grace.length_s", 0, 0..=604_800,
         "without a quorum, IO continues for this long after its tokens expire; new clusters begin with 4 hours";
     ClockTolerance = "clock.tolerance_ms", 2_000, 0..=3_600_000,

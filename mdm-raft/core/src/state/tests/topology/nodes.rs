@@ -33,6 +33,7 @@ pub(in crate::state::tests) fn move_server(id: u32, fault_set: &str) -> Body {
         name: format!("s{id}"),
         daemons,
         change: Some(Change::FaultSet(fault_set.into())),
+        ..Default::default()
     })
 }
 
@@ -44,14 +45,6 @@ fn quorum(world: &World, voters: usize) -> Quorum {
 
 fn node(world: &World, voters: usize, number: u8) -> Node {
     world.state.nodes().named(&quorum(world, voters), &format!("10.0.0.{number}")).remove(0)
-}
-
-fn change(node: &Node, change: Change) -> Body {
-    Body::ChangeNode(proto::ChangeNode {
-        name: node.name.clone(),
-        daemons: Some(node.for_command()),
-        change: Some(change),
-    })
 }
 
 #[track_caller]
@@ -109,7 +102,7 @@ fn a_voter_at_another_address_of_a_machine_needs_its_own_turn() {
         node(world, 3, 4).voter_at_other_address(&all, &quorum).cloned()
     };
     let voter = split(&world).unwrap();
-    world.ok(change(&voter, Change::EnterMaintenance(Default::default())));
+    world.ok(voter.command(Change::EnterMaintenance(Default::default())));
     assert!(voter.name == "mdm3" && split(&world).is_none());
 }
 
@@ -134,8 +127,8 @@ fn replicas_that_come_to_share_a_fault_set_are_separated_while_that_is_possible(
 #[test]
 fn an_mdm_keeps_its_fault_set_until_it_is_removed() {
     let mut world = World::with_sds(2);
-    world.ok(change(&node(&world, 3, 3), Change::FaultSet("far".into())));
-    world.ok(change(&node(&world, 3, 3), Change::Witness(true)));
+    world.ok(node(&world, 3, 3).command(Change::FaultSet("far".into())));
+    world.ok(node(&world, 3, 3).command(Change::Witness(true)));
     assert!(world.reloaded() == world.state);
     let member = quorum(&world, 3).member(MdmId(3)).unwrap().clone();
     assert!(member.is_witness && member.fault_set == Some(world.state.fault_set_by_name("far").unwrap().id));
@@ -206,9 +199,9 @@ fn the_hosts_in_maintenance_can_all_stop_at_once() {
         for _ in 0..60 {
             let picked = node(&world, voters, random.random_range(1..=servers.max(voters as u8)));
             match random.random_range(0..5) {
-                0 => drop(world.ok(change(&picked, Change::ExitMaintenance(true)))),
+                0 => drop(world.ok(picked.command(Change::ExitMaintenance(true)))),
                 1 | 2 if picked.describe_quorum_need(&quorum(&world, voters)).is_none() => {
-                    pending.push(change(&picked, Change::EnterMaintenance(world.state.nodes().in_maintenance())));
+                    pending.push(picked.command(Change::EnterMaintenance(world.state.nodes().in_maintenance())));
                 }
                 _ if pending.is_empty() => {}
                 _ => {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pflex_base::map::{DeviceInfo, PoolInfo};
 use pflex_proto::{
     ids::{
-        ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, PgId, PgIndex, PoolId, SdcId, SdsId,
+        ClusterGeneration, DeviceId, DomainId, Epoch, FaultSetId, Member, NodeId, PgId, PgIndex, PoolId, SdcId, SdsId,
         VolatilityId,
     },
     pg_config::{PgConfig, position_in},
@@ -192,6 +192,7 @@ impl feature::Recovery {
                     proven_dead: false,
                     maintenance: None,
                     protected: None,
+                    node: (sds.node_id != 0).then_some(NodeId(sds.node_id)),
                 },
             });
         }

@@ -1,26 +1,38 @@
 //! The nodes of a cluster: its machines.
 //!
-//! A node has no row: it is the daemons that advertise one address. So every cluster has its nodes without a step by
-//! the operator, and none outlives its daemons.
+//! A node's row lists its daemons, and the leader keeps it as `grouping` says. So every cluster has its nodes without a
+//! step by the operator, and none outlives its daemons. Rows need content checks; until then nodes have no ids or chores.
+
+mod chores;
+mod costs;
+mod grouping;
 
 use std::collections::BTreeMap;
 
 use pflex_base::certificate::ProcessRole;
-use pflex_proto::ids::{FaultSetId, MdmId, SdsId};
+use pflex_proto::ids::{FaultSetId, MdmId, NodeId, ProcessId, SdsId};
 
+use self::grouping::{Group, Sighting};
 use super::{
     feature,
-    model::{Component, Kind, MdmHost, Registration, Sds, Status},
+    model::{Chore, ChoreKind, Component, DaemonId, Kind, MdmHost, Registration, Sds, Status},
     rows::config::{ConfigKey, ConfigRow},
 };
 use crate::{
-    command::proto,
+    command::{
+        Body,
+        proto::{self, change_node::Change},
+    },
     quorum::{Member, Quorum},
 };
 
-/// The daemons at one address.
+/// A machine with its daemons.
 #[derive(Clone, Debug, Default)]
 pub struct Node {
+    /// `None` until the leader has recorded the node.
+    pub id: Option<NodeId>,
+    /// What it is in the middle of.
+    pub chore: Option<Chore>,
     /// That of its server, else its client, else its MDM, if there is only one.
     pub name: String,
     /// Without a port. Empty for daemons on the loopback, whose node is known only by its host name.
@@ -50,6 +62,15 @@ pub struct Daemon {
     pub is_active: bool,
     /// Its release; empty for an MDM that has not registered yet.
     pub version: String,
+    /// The process that has registered last; the default if none has.
+    pub process: ProcessId,
+}
+
+impl Daemon {
+    /// Returns the daemon as rows and commands name it.
+    pub fn key(&self) -> DaemonId {
+        DaemonId { kind: self.kind.code(), id: self.id }
+    }
 }
 
 impl Node {
@@ -102,7 +123,27 @@ impl Node {
             .filter(|_| self.daemons_of(Kind::Mdm).next().is_none())
     }
 
+    /// Returns the command that makes this change to the node.
+    pub fn command(&self, change: Change) -> Body {
+        Body::ChangeNode(proto::ChangeNode {
+            name: self.name.clone(),
+            daemons: Some(self.for_command()),
+            change: Some(change),
+            node_id: self.id.map_or(0, NodeId::get),
+            chore_revision: 0,
+        })
+    }
+
+    /// Returns the kind of its chore, if it has one.
+    pub fn chore_kind(&self) -> Option<ChoreKind> {
+        self.chore.as_ref().map(Chore::kind)
+    }
+
     fn own_name(&self) -> String {
+        // The name outlasts the server that gave it, so that the command can be repeated.
+        if let Some(removal) = self.chore.as_ref().filter(|chore| chore.kind() == ChoreKind::Removal) {
+            return removal.name.clone();
+        }
         let only = |kind| Some(self.daemons_of(kind).collect::<Vec<_>>()).filter(|all| all.len() == 1).map(|it| it[0]);
         let has_several_servers = self.daemons_of(Kind::Sds).count() > 1;
         let named = [Kind::Sds, Kind::Sdc, Kind::Mdm, Kind::Mgmt].into_iter().find_map(only);
@@ -118,55 +159,25 @@ impl feature::Nodes {
     /// Returns all nodes. A daemon that has never started, or a client without ports, is on none.
     pub fn all(&self, quorum: &Quorum) -> Vec<Node> {
         let unregistered = Registration::default();
-        let mut found: Vec<(&str, &Registration, Daemon)> = Vec::new();
-        let daemon = |kind, id, name: &str, is_active, registration: &Registration| Daemon {
-            kind,
-            id,
-            name: name.to_owned(),
-            is_active,
-            version: registration.version.clone(),
-        };
-        for (sds, it) in self.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?))) {
-            found.push((&it.addresses.data, it, daemon(Kind::Sds, sds.id.get().into(), &sds.name, sds.alive, it)));
-        }
-        for member in &quorum.members {
-            let name = member.name();
-            let row = self.control_daemons().find(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
-            let it = row.map_or(&unregistered, |row| &row.registration);
-            found.push((
-                &member.node.api_address,
-                it,
-                daemon(Kind::Mdm, member.id.get(), &name, !member.is_down(), it),
-            ));
-        }
-        for (sdc, it) in self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.registration.as_ref()?))) {
-            let is_active = self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() });
-            found.push((&it.addresses.control, it, daemon(Kind::Sdc, sdc.id.get().into(), &sdc.name, is_active, it)));
-        }
-        for row in self.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mgmt) {
-            let it = &row.registration;
-            let is_active = self.is_active(row.component);
-            let console = daemon(Kind::Mgmt, row.component.id.into(), &row.name, is_active, it);
-            found.push((&it.addresses.api, it, console));
-        }
-        found.retain(|(address, ..)| !address.is_empty());
+        let groups = grouping::group(self.sightings(quorum, &unregistered));
+        groups.into_iter().map(|group| self.node_of(quorum, group)).collect()
+    }
 
-        // A console or a client may listen on the loopback only. Its host name places it, unless nodes share that.
-        let mut by_host_name: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-        for (node, registration) in found.iter().filter_map(|(address, it, _)| Some((remote_host(address)?, it))) {
-            let known = by_host_name.entry(&registration.host_name).or_insert(Some(node));
-            *known = known.filter(|known| *known == node);
-        }
-        let mut nodes: BTreeMap<(&str, &str), Node> = BTreeMap::new();
-        for (address, Registration { host_name, networks, .. }, daemon) in found {
-            let address = remote_host(address).or_else(|| *by_host_name.get(host_name.as_str())?);
-            let node = nodes.entry(address.map_or(("", host_name), |address| (address, ""))).or_default();
-            address.unwrap_or_default().clone_into(&mut node.address);
+    fn node_of(&self, quorum: &Quorum, group: Group<'_>) -> Node {
+        let chore = group.id.and_then(|id| self.chore_of(id.get())).cloned();
+        let mut node = Node {
+            id: group.id,
+            address: group.address().to_owned(),
+            is_in_maintenance: chore.as_ref().is_some_and(|chore| chore.kind() != ChoreKind::Removal),
+            chore,
+            ..Node::default()
+        };
+        for Sighting { daemon, registration, .. } in group.members {
             if node.host_name.is_empty() {
-                node.host_name.clone_from(host_name);
+                node.host_name.clone_from(&registration.host_name);
             }
             if node.networks.is_empty() {
-                node.networks.clone_from(networks);
+                node.networks.clone_from(&registration.networks);
             }
             let server = self.sds(SdsId(daemon.id as u32)).filter(|_| daemon.kind == Kind::Sds);
             let member = quorum.member(MdmId(daemon.id)).filter(|_| daemon.kind == Kind::Mdm);
@@ -176,7 +187,43 @@ impl feature::Nodes {
                 server.is_some_and(|sds| sds.maintenance.is_some()) || member.is_some_and(|it| it.is_in_maintenance);
             node.daemons.push(daemon);
         }
-        nodes.into_values().map(|node| Node { name: node.own_name(), ..node }).collect()
+        Node { name: node.own_name(), ..node }
+    }
+
+    /// Returns the servers, MDMs, clients and consoles that have an address, in this order.
+    fn sightings<'a>(&'a self, quorum: &'a Quorum, unregistered: &'a Registration) -> Vec<Sighting<'a>> {
+        let rows = self.node_records.values();
+        let recorded: BTreeMap<_, _> =
+            rows.flat_map(|row| row.daemons.iter().map(|it| ((it.kind, it.id), NodeId(row.id)))).collect();
+        let mut found = Vec::new();
+        let mut add = |kind: Kind, id, name: &str, is_active, address: &'a str, registration: &'a Registration| {
+            let version = registration.version.clone();
+            let daemon = Daemon { kind, id, name: name.to_owned(), is_active, version, process: registration.process };
+            // After a restore without a backup, only the server's catalog knows its node.
+            let on_disk = || self.sds(SdsId(id as u32)).filter(|_| kind == Kind::Sds)?.node;
+            let node = recorded.get(&(kind.code(), id)).copied().or_else(on_disk);
+            if !address.is_empty() {
+                found.push(Sighting { daemon, address: remote_host(address), registration, node });
+            }
+        };
+        for (sds, it) in self.all_sds().filter_map(|sds| Some((sds, sds.registration.as_ref()?))) {
+            add(Kind::Sds, sds.id.get().into(), &sds.name, sds.alive, &it.addresses.data, it);
+        }
+        for member in &quorum.members {
+            let name = member.name();
+            let row = self.control_daemons().find(|daemon| daemon.component.kind == Kind::Mdm && daemon.name == name);
+            let it = row.map_or(unregistered, |row| &row.registration);
+            add(Kind::Mdm, member.id.get(), &name, !member.is_down(), &member.node.api_address, it);
+        }
+        for (sdc, it) in self.sdcs.values().filter_map(|sdc| Some((sdc, sdc.registration.as_ref()?))) {
+            let is_active = self.is_active(Component { kind: Kind::Sdc, id: sdc.id.get() });
+            add(Kind::Sdc, sdc.id.get().into(), &sdc.name, is_active, &it.addresses.control, it);
+        }
+        for row in self.control_daemons().filter(|daemon| daemon.component.kind == Kind::Mgmt) {
+            let it = &row.registration;
+            add(Kind::Mgmt, row.component.id.into(), &row.name, self.is_active(row.component), &it.addresses.api, it);
+        }
+        found
     }
 
     /// Returns the servers and then the MDMs that have registered several networks.
@@ -193,10 +240,11 @@ impl feature::Nodes {
         servers.chain(mdms.map(|daemon| (daemon.component, &daemon.registration)))
     }
 
-    /// Returns the nodes with this name or address, or else those with a daemon of this name.
+    /// Returns the nodes with this name, address or id, or else those with a daemon of this name.
     pub fn named(&self, quorum: &Quorum, name: &str) -> Vec<Node> {
-        let (mut named, mut others): (Vec<_>, Vec<_>) =
-            self.all(quorum).into_iter().partition(|node| node.name == name || node.address == name);
+        let has_id = |node: &Node| node.id.is_some_and(|id| id.to_hex() == name);
+        let is_named = |node: &Node| node.name == name || node.address == name || has_id(node);
+        let (mut named, mut others): (Vec<_>, Vec<_>) = self.all(quorum).into_iter().partition(is_named);
         if named.is_empty() {
             others.retain(|node| node.daemons.iter().any(|daemon| daemon.name == name));
             named = others;
@@ -209,7 +257,14 @@ impl feature::Nodes {
         let own = self.mdm_nodes().find(|(id, _)| *id == member.id).map(|(_, node)| node).unwrap_or_default();
         let node = remote_host(&member.node.api_address);
         let is_notable = |sds: &&Sds| sds.fault_set.is_some() || sds.maintenance.is_some();
-        let servers = || self.all_sds().filter(is_notable).filter(|sds| node.is_some() && host_of(sds) == node);
+        let key = DaemonId { kind: Kind::Mdm.code(), id: member.id.get() };
+        let is_beside = |sds: &&Sds| match sds.node.and_then(|id| self.node_records.get(id.get())) {
+            Some(row) if row.daemons.contains(&key) => true,
+            // The address of a dead node may have gone to another machine.
+            Some(_) if !sds.alive => false,
+            Some(_) | None => host_of(sds) == node,
+        };
+        let servers = || self.all_sds().filter(is_notable).filter(|_| node.is_some()).filter(is_beside);
         let own_set = self.fault_set(FaultSetId(own.fault_set_id)).map(|set| set.id);
         member.fault_set = servers().find_map(|sds| sds.fault_set).or(own_set);
         member.is_in_maintenance = own.maintenance || servers().any(|sds| sds.maintenance.is_some());
