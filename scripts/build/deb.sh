@@ -64,7 +64,8 @@ put lib/systemd/system-generators/pflex-generator 755 <"$deploy/systemd/pflex-ge
 put usr/lib/sysusers.d/pflex.conf <"$deploy/systemd/sysusers.conf"
 put usr/lib/tmpfiles.d/pflex.conf <"$deploy/systemd/tmpfiles.conf"
 put etc/default/pflex <"$deploy/debian/default"
-echo /etc/default/pflex | put DEBIAN/conffiles
+put etc/needrestart/conf.d/pflex.conf <"$deploy/debian/needrestart.conf"
+printf '%s\n' /etc/default/pflex /etc/needrestart/conf.d/pflex.conf | put DEBIAN/conffiles
 install -t $main/DEBIAN "$deploy"/debian/{postinst,prerm,postrm}
 
 doc=usr/share/doc/pflex

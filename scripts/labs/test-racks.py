@@ -21,7 +21,7 @@ ISOLATED = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc
 
 def steps(testbed: Testbed, dice: random.Random, seconds: float) -> Iterator[Callable[[], str]]:
     """The chores and the failure of each switch and rack are spread over the time. Generated faults fill the rest."""
-    site, chores = testbed.site, Chores(testbed)
+    site, chores = testbed.site, Chores(testbed, dice)
     switches, racks = dice.sample(faults.SWITCHES, 2), dice.sample(range(3), 3)
 
     def switch() -> str:

@@ -1,21 +1,38 @@
-"""The chores of docs/guides/nodes.md, with its commands. The applications run throughout."""
+"""The chores of docs/guides/nodes.md, with its commands. The applications run throughout, and the network has a fault."""
 
 import functools
+import random
+import subprocess
 import time
 from collections.abc import Callable
 from dataclasses import replace
 
 from lab.process import Background, Failure, attempt, require, run, wait_for
+from racks import faults
 from racks.site import Host
 from racks.testbed import Testbed
 
 
 class Chores:
-    def __init__(self, testbed: Testbed) -> None:
+    def __init__(self, testbed: Testbed, dice: random.Random) -> None:
         self._testbed, self._site = testbed, testbed.site
+        self._dice = dice
 
     def while_running(self) -> list[Callable[[], str]]:
-        return [self.reboot_all, self.replace_dead, self.reinstall, self.renumber, self.remove_and_wipe]
+        chores = [self.reboot_all, self.replace_dead, self.reinstall, self.renumber, self.remove_and_wipe]
+        return [self._during_a_fault(chore) for chore in chores]
+
+    def _during_a_fault(self, chore: Callable[[], str]) -> Callable[[], str]:
+        """The fault is on one switch, so the cluster must stay whole. It lasts until the chore's commands have ended."""
+
+        @functools.wraps(chore)
+        def step() -> str:
+            fault = faults.on_one_switch(self._site.racks(), self._dice)
+            print(f"during {fault}", flush=True)
+            self._site.set_faults([fault])
+            return chore()
+
+        return step
 
     def reboot_all(self) -> str:
         layout, admin = self._testbed.layout(), self._site.admin()
@@ -46,9 +63,16 @@ class Chores:
         summary = self._testbed.power_off([dead])
         new = self._site.add_host(10, dead.rack)
         self._site.join(new, f"--fault-set={new.rack}")
-        self._site.admin().pflex("node", "remove", dead.name, "--yes")
+        admin = self._site.admin()
+        with subprocess.Popen([*admin.command, "node", "remove", dead.name, "--yes"], stderr=subprocess.PIPE) as removal:
+            wait_for("the removal to begin", lambda: self._states().get(dead.name) in ("being removed", None))
+            removal.kill()
+        leader = self._leader()
+        leader.power_off()
+        leader.power_on()
+        wait_for("the next leader to finish the removal", lambda: dead.name not in self._states(), 1.0)
         del self._site.hosts[dead.number]
-        return self._finish(f"{dead.name} died ({summary}), and {new.name} replaces it")
+        return self._finish(f"{dead.name} died ({summary}); its removal outlived its command, and the leader")
 
     def reinstall(self) -> str:
         host = self._site.hosts[5]
@@ -69,8 +93,8 @@ class Chores:
         host = self._site.add_host(11, "rack3")
         host.use_raw_disk()
         self._site.join(host, f"--fault-set={host.rack}")
-        self._testbed.recover()
         admin = self._site.admin()
+        wait_for("replicas to move there", lambda: admin.query("sds", "show", host.name)["pgs_in_sync"], 1.0)
         host.pflex("setup", "stop")
         refused = attempt(*admin.command, "setup", "wipe-disk", host.disk, "--yes")
         require(refused[0] == 4, f"wiping a disk that the cluster needs gave {refused}")
@@ -103,7 +127,16 @@ class Chores:
     def _state(self, host: Host) -> object:
         return self._site.admin().query("node", "show", host.name)["state"]
 
+    def _states(self) -> dict[str, str]:
+        return {node["name"]: node["state"] for node in self._site.admin().query("node", "list")}
+
+    def _leader(self) -> Host:
+        nodes = self._site.admin().query("node", "list")
+        name = next(node["name"] for node in nodes if any(it["role"] == "leader" for it in node["daemons"]))
+        return next(host for host in self._site.hosts.values() if host.name == name)
+
     def _finish(self, summary: str) -> str:
+        self._site.set_faults([])
         self._testbed.recover()
         wait_for("all nodes to be active", lambda: all(self._state(it) == "active" for it in self._site.hosts.values()))
         self._site.require_names()

@@ -103,6 +103,10 @@ def generate(racks: Sequence[Hosts], dice: random.Random) -> list[Fault]:
     return [fault, _draw(racks, dice, second, may_be_whole=False)]
 
 
+def on_one_switch(racks: Sequence[Hosts], dice: random.Random) -> Fault:
+    return _draw(racks, dice, dice.choice(SWITCHES), may_be_whole=True)
+
+
 def _draw(racks: Sequence[Hosts], dice: random.Random, switch: int, may_be_whole: bool) -> Fault:
     hosts = sorted(host for rack in racks for host in rack)
     (rack, other_rack), (host, *peers) = dice.sample(racks, 2), dice.sample(hosts, dice.randint(2, 4))

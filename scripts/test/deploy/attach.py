@@ -90,7 +90,9 @@ def upgrade(host: Host) -> None:
     wait_for_writes()
     before = host.run(ATTACH_PID)
     host.install(newer)
-    assert host.run(ATTACH_PID) not in (before, "0"), "the upgrade did not restart the attach service"
+    assert host.run(ATTACH_PID) == before, "installing the package restarted the attach service"
+    host.run("pflex cluster upgrade --yes")
+    host.wait(f"test /proc/$({ATTACH_PID})/exe -ef /usr/bin/pflex")
     wait_for_writes()
     for command in ("try-restart 'pflex-*'", "kill --signal=KILL --kill-whom=main pflex-sdc pflex-attach"):
         host.run(f"systemctl {command}")

@@ -97,9 +97,11 @@ def upgrading(host, load):
     host.run("echo PFLEX_LOG=warn >>/etc/default/pflex; apt-get purge --yes pflex-dbgsym")
     newer, before = host.lab.package(revision=2), host.run(PIDS)
     with load:
-        assert "systemctl restart pflex-sds" in host.install(newer)
+        assert "pflex cluster upgrade" in host.install(newer)
         assert host.run(PIDS) == before, "the upgrade restarted a daemon"
-        host.run("grep -x PFLEX_LOG=warn /etc/default/pflex; systemctl try-restart 'pflex-*'")
+        host.run("""perl -e 'do "/etc/needrestart/conf.d/pflex.conf"; %rc = %{$nrconf{override_rc}};
+                             exit !grep { "pflex-sds.service" =~ $_ && !$rc{$_} } keys %rc'""")
+        host.run("grep -x PFLEX_LOG=warn /etc/default/pflex; pflex cluster upgrade --clients --yes --timeout 5m")
         assert not set(host.run(PIDS).split()) & set(before.split())
         load.goes_on()
 

@@ -96,7 +96,33 @@ def test(lab):
             cluster.switch(third, cluster.new, load)
         eventually(lambda: first.run(f"(pflex cluster upgrade-check --to {cluster.old} || true) | grep 'block checksums'"))
         load.goes_on()
+        with_one_command(cluster, lab.package(revision=2), load)
         first.run("pflex pool scrub default --wait --timeout 5m")
+
+
+def with_one_command(cluster, package, load):
+    say("upgrade: all hosts, with `pflex cluster upgrade`")
+    first, app = cluster.first, cluster.app
+    for host in cluster.roles:
+        host.install(package)
+    assert outdated(cluster) == {(host.name, role) for host, roles in cluster.roles.items() for role in roles}
+    # A package that cannot run stops the upgrade before any restart.
+    third = cluster.servers[2]
+    third.run("mv /usr/bin/pflex /usr/bin/pflex.whole; head -c 4096 /usr/bin/pflex.whole | install /dev/stdin /usr/bin/pflex")
+    assert "on node sds3 cannot run" in first.run("pflex cluster upgrade --yes", 4)
+    third.run("mv /usr/bin/pflex.whole /usr/bin/pflex")
+    first.run("pflex cluster upgrade --yes --timeout 5s", 7)
+    assert "client sdc1" in first.run("pflex cluster upgrade --timeout 10m")
+    assert outdated(cluster) == {(app.name, "sdc")}
+    load.goes_on()
+    first.run("pflex cluster upgrade --clients --yes --timeout 5m; pflex status --check")
+    assert not outdated(cluster)
+    load.goes_on()
+
+
+def outdated(cluster):
+    check = "test /proc/$(systemctl show -P MainPID pflex-{})/exe -ef /usr/bin/pflex || echo outdated"
+    return {(host.name, role) for host, roles in cluster.roles.items() for role in roles if "outdated" in host.run(check.format(role))}
 
 
 def snapshots_close_the_way_back(cluster, load):
