@@ -10,7 +10,7 @@ use pflex_base::display::size::format_size;
 use pflex_proto::{
     ids::{ByteCount, DeviceId, PoolId, VtreeId},
     layer_tree::LayerResolution,
-    pb::EntityKind,
+    pb::{Compression, EntityKind},
     rebuild_policy::RebuildPolicy,
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
 };
@@ -20,6 +20,10 @@ use crate::state::{
     feature,
     model::{Device, Pool, Volume},
 };
+
+/// Moved data counts in full until it is sealed. While this part of a pool's capacity is left (about twice its working
+/// space), a move is slowed to the pace of sealing before the pool can seem full to its other volumes.
+const SEALING_MARGIN_DIVISOR: u64 = 8;
 
 /// An operator's request that is admitted only if the data still fits. Names are as in the request.
 #[derive(Clone, Copy, Debug)]
@@ -137,10 +141,10 @@ impl feature::Capacity {
         };
         let running = self.volumes().all_moves().filter(|(_, moving)| moving.to_pool == pool.id);
         let arriving = sum(running.filter_map(|(_, moving)| {
-            let bytes = self.bytes_needed_in(pool, self.volume(*moving.volumes.first()?)?, device_reports);
-            Some(bytes.saturating_sub(copied.get(&moving.to_tree).copied().unwrap_or(0)))
+            let copied = copied.get(&moving.to_tree).copied().unwrap_or(0);
+            Some(self.bytes_to_arrive(pool, self.volume(*moving.volumes.first()?)?, copied, device_reports))
         }));
-        let needed = self.bytes_needed_in(pool, volume, device_reports);
+        let needed = self.bytes_to_arrive(pool, volume, 0, device_reports);
         let left = left.saturating_sub(arriving);
         if needed <= left {
             return Ok(());
@@ -154,6 +158,30 @@ impl feature::Capacity {
             pool.name,
             format_size(left)
         )))
+    }
+
+    /// Returns the most that the rest of a move takes of a pool's LEFT, after `copied` bytes.
+    fn bytes_to_arrive(&self, pool: &Pool, volume: &Volume, copied: u64, device_reports: &DeviceReports) -> u64 {
+        let uncompressed = self.bytes_needed_in(pool, volume, device_reports).saturating_sub(copied);
+        self.compressed_bound(pool, volume, device_reports).map_or(uncompressed, |bound| bound.min(uncompressed))
+    }
+
+    /// Returns an upper bound of what a volume takes in a pool that compresses at least as well as its own: all that
+    /// its own pool uses. Only pools count their compressed size. Their average ratio would admit a volume that does
+    /// not compress, because of others that do.
+    fn compressed_bound(&self, target: &Pool, volume: &Volume, device_reports: &DeviceReports) -> Option<u64> {
+        let source = self.pool(volume.pool).filter(|source| source.erasure.is_some())?;
+        let compresses_as_well = match target.compression {
+            Compression::None => false,
+            Compression::Lz4 => source.compression == Compression::Lz4,
+            Compression::Zstd => true,
+        };
+        let space = compresses_as_well.then(|| self.pool_space(source, device_reports)).filter(|it| it.is_measured)?;
+        let allocated = self.bytes_to_move(volume, device_reports);
+        let padding = allocated / u64::from(BLOCKS_PER_CHUNK) * (target.data_shards() - 1);
+        let there = self.pool_space(target, device_reports);
+        let margin = if there.used == ByteCount(0) { 0 } else { there.capacity.get() / SEALING_MARGIN_DIVISOR };
+        Some(sum([space.used.get(), padding, margin].into_iter()))
     }
 
     /// Returns what a volume and its snapshots take of a pool's LEFT, if they do not compress. A coded pool does not

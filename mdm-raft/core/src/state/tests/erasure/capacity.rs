@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use pflex_proto::{
     ids::{ByteCount, SdsId},
-    pb::{CodedPgReport, CodedSpace, CodingStatus, DeviceCensus, VolumeCensus},
+    pb::{CodedPgReport, CodedSpace, CodingStatus, Compression, DeviceCensus, VolumeCensus},
 };
 use rand::{RngExt as _, seq::SliceRandom as _};
 
@@ -242,4 +242,47 @@ fn a_move_needs_room_for_the_sealed_size_in_a_coded_pool_and_for_the_whole_data_
     assert_eq!([fits("v", "q", 100), fits("v", "q", 101)], [true, false]);
     // A coded pool stores no unwritten blocks, but pads 63 to 64.
     assert_eq!([fits_with("w", "p", 800, 63), fits_with("w", "p", 801, 63)], [true, false]);
+}
+
+#[test]
+fn a_compressed_volume_needs_no_more_than_its_whole_pool_uses() {
+    let mut world = coded((2, 1), 3, 1);
+    world.ok(Body::CreatePool(proto::CreatePool { name: "q".into(), ..creation((2, 1), 1) }));
+    for n in 4..=6 {
+        world.ok(create_sds(&format!("s{n}")));
+        let Body::RegisterComponent(mut register) = register_sds(n, n, 1) else { unreachable!() };
+        register.devices[0].pool = "q".into();
+        world.ok(Body::RegisterComponent(register));
+    }
+    let target = world.state.pool_by_name("q").unwrap().id;
+    let compress = |world: &mut World, pool: &str, method: Compression| {
+        world.ok(Body::SetCompression(proto::SetCompression { pool: pool.into(), compression: method.into() }));
+    };
+    // The volume has 32 GiB before compression, twice the capacity of either pool. The arguments are MiB per holder.
+    let fits = |world: &World, in_source: u64, in_target: u64| {
+        let mut reports = reports(world, 0, sealed(in_source));
+        let config = &world.state.pgs_of(target).next().unwrap().config;
+        let primary = config.primary.unwrap();
+        let report = CodedPgReport { epoch: config.epoch.get(), ..sealed(in_target) };
+        reports.coded.record(&world.state, SdsId(primary.get()), primary, &[report]);
+        let volumes = [(volume(world, "v").id.get(), 32 * 1_024 * BLOCKS_PER_MIB)].into();
+        let revision = world.state.revision().get();
+        let census = DeviceCensus { pgs: 1, pool_pg_count: 1, volumes, revision, ..Default::default() };
+        reports.counts.insert(world.pg(0).config.primary.unwrap(), Arc::new(census));
+        let operation = Operation::Move { volume: "v", pool: "q", copied: &BTreeMap::new() };
+        world.state.capacity().admit(operation, &reports).is_ok()
+    };
+    let most = FOR_SHARDS / MIB;
+    compress(&mut world, "p", Compression::Zstd);
+    assert!(!fits(&world, 100, 0), "the target does not compress");
+    compress(&mut world, "q", Compression::Lz4);
+    assert!(!fits(&world, 100, 0), "the target compresses less");
+    compress(&mut world, "q", Compression::Zstd);
+    // Padding may add 64 MiB on each holder.
+    assert_eq!([fits(&world, most - 100, 0), fits(&world, most - 10, 0)], [true, false]);
+    assert_eq!(
+        [fits(&world, most / 2, 100), fits(&world, most - 500, 100)],
+        [true, false],
+        "other data keeps a margin"
+    );
 }
