@@ -10,7 +10,7 @@ use pflex_proto::ids::{DeviceId, PgId};
 
 use crate::{
     command::{ErrorCode, proto},
-    placement::{self, Candidate},
+    placement::{self, Candidate, FaultDomain},
     state::{
         apply::{CommandRejection, Effect, audit::AuditEvent, done, validate},
         feature,
@@ -81,9 +81,15 @@ impl feature::Pgs {
         self.pgs_of(pool.id).flat_map(|pg| &pg.replicas).for_each(|device| *load.entry(*device).or_default() += 1);
         let too_few = || {
             let domains = placement::fault_domains(&candidates);
+            let remedy = if candidates.iter().any(|candidate| matches!(candidate.domain, FaultDomain::Set(_))) {
+                "a fault set counts once, so add a server in a new fault set first, or move a node to one with \
+                 `pflex node set NODE --fault-set NAME`"
+            } else {
+                "add a server first"
+            };
             format!(
                 "{copies} copies need devices in service on {copies} servers or fault sets, and it has them on \
-                     {domains}; add a server first"
+                     {domains}; {remedy}"
             )
         };
         let mut assignments = Vec::new();
