@@ -35,7 +35,7 @@ pub(crate) enum Verb {
         /// Only events before this revision, for the page before.
         #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
         before: Option<u64>,
-        /// Only events of this object, like `sds1` or `volume db`.
+        /// Only events of this object, like `db`, `volume db` or `device 3`. It may have been deleted.
         #[arg(long, value_name = "OBJECT")]
         object: Option<String>,
         /// Minimum severity.
@@ -89,7 +89,7 @@ fn record(event: &Event) -> Record {
         .column("object", "OBJECT", &event.object)
         .column("what", "WHAT", &event.what)
         .wide("kind", "KIND", &event.kind)
-        .wide("who", "WHO", &event.who)
+        .column("who", "WHO", &event.who)
         .wide("revision", "REVISION", event.revision)
         .project(&event.project)
         .hidden("log_time_log_ms", event.log_time_ms)

@@ -23,7 +23,7 @@ pub fn judge<'a>(explanation: &mut Explanation, findings: &'a [Finding], state: 
     let own: Vec<_> = findings.iter().filter(|it| is_own(it) || is_inherited(it)).collect();
     if matches!(object.noun, Noun::Volume | Noun::Pool) {
         explanation.state = data_state(&own, object.noun);
-    } else if own.iter().any(|finding| matches!(finding.code, Code::MdmDown | Code::MdmStalled)) {
+    } else if object.noun != Noun::Node && own.iter().any(|it| matches!(it.code, Code::MdmDown | Code::MdmStalled)) {
         if explanation.state != ObjectState::ComponentDown {
             // The log does not have the failure yet, or cannot without a quorum.
             explanation.state = ObjectState::ComponentDown;

@@ -73,7 +73,7 @@ pub use tag::{Checksum, Tag};
 pub use tracked_table::Tracked;
 pub use verification::Unsettled;
 pub use volume_backup::JobWait;
-pub use why::{Cause, Explanation};
+pub use why::{Cause, Explanation, describe_limits};
 
 use self::{
     model::{

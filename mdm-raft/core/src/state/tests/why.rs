@@ -1,7 +1,14 @@
 //! Tests of `pflex why`: each state is explained, with the command that caused it.
 
-use super::testing::world::{GIB, World, create_sdc, create_sds, create_volume, lost, map, register_sdc, returned};
-use crate::state::Explanation;
+use super::testing::world::{
+    GIB, World, create_sdc, create_sds, create_volume, delete, lost, map, register_sdc, returned,
+};
+use crate::{
+    command::{Body, proto},
+    health::{self, Code},
+    quorum::{MemberState, Quorum},
+    state::Explanation,
+};
 
 fn explain(world: &World, words: &str) -> Explanation {
     let mut found = world.why(words);
@@ -63,6 +70,45 @@ fn unregistered_unplaced_and_unmapped_objects_say_what_is_missing() {
     world.ok(map("v", "v"));
     cause_revision(&explain(&world, "volume v"), "mapped to v");
     assert_eq!(world.why("v").len(), 2, "a volume and an SDC may share a name");
+
+    assert!(!format!("{:?}", world.why("volume v")).contains("it is limited"));
+    let limit =
+        proto::LimitMapping { volume: "v".into(), sdc: "v".into(), iops_limit: Some(50), bandwidth_limit: None };
+    world.ok(Body::LimitMapping(limit));
+    cause_revision(&explain(&world, "volume v"), "it is limited to 50 IOPS on v");
+}
+
+#[test]
+fn a_deletion_is_found_until_the_name_is_taken_again() {
+    let mut world = World::with_sds(2);
+    world.ok(create_volume("v", GIB));
+    world.ok(delete(proto::Object::Volume, "v"));
+    let deletion = |world: &World, words: &str| {
+        world.state.causes().deletion_of(words).map(|(object, event)| (object, event.revision))
+    };
+    for words in ["v", "volume v"] {
+        assert_eq!(deletion(&world, words), Some(("volume v".to_owned(), world.last_revision)), "{words}");
+    }
+    assert_eq!([deletion(&world, "pool v"), deletion(&world, "w")], [None, None]);
+    world.ok(create_volume("v", GIB));
+    assert_eq!(deletion(&world, "v"), None);
+}
+
+#[test]
+fn a_node_has_the_findings_of_its_own_daemons() {
+    let mut world = World::with_sds(3);
+    world.ok(lost(1, 1));
+    let judged = |words: &str| {
+        let quorum = Quorum::sample(&[MemberState::Up; 3], &[]);
+        let mut findings = world.assess(&Default::default());
+        let mut explanation = world.state.causes().why_nodes(words, &quorum, &mut findings).pop()?;
+        let own = health::judge(&mut explanation, &findings, &world.state);
+        Some((explanation.state.as_str(), own.iter().any(|finding| finding.code == Code::ServerDown)))
+    };
+    assert_eq!(judged("node s1"), Some(("degraded", true)), "its MDM is still active");
+    assert_eq!(judged("node s2"), Some(("ACTIVE", false)));
+    assert_eq!(judged("10.0.0.2"), judged("node s2"));
+    assert_eq!([judged("node s9"), judged("volume s2"), judged("")], [None; 3]);
 }
 
 #[test]

@@ -4,7 +4,9 @@
 //! Everything is derived from rows; nothing is guessed. A cause that no command produced has no revision.
 
 mod component;
+mod deleted;
 mod device;
+mod node;
 mod pg;
 mod pool;
 mod volume;
@@ -17,6 +19,7 @@ use super::{
     model::{ObjectEvent, Severity},
 };
 use crate::health::{Noun, Object, ObjectState};
+pub use volume::describe_limits;
 
 /// One reason for an object's state, as `pflex why` shows it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,10 +67,7 @@ impl feature::Causes {
 
     /// Like `why`, with remaining waits computed from `now`, which may be well after the last command.
     pub fn why_at(&self, words: &str, now: LogTime) -> Vec<Explanation> {
-        let (noun, name) = match words.trim().split_once(char::is_whitespace) {
-            Some((noun, name)) => (Some(noun), name.trim()),
-            None => (None, words.trim()),
-        };
+        let (noun, name) = noun_and_name(words);
         let asks = |kind: &str| noun.is_none_or(|noun| noun == kind);
         let mut found = Vec::new();
         if asks("volume") {
@@ -133,6 +133,14 @@ impl feature::Causes {
     fn last_change(&self, object: &str) -> Option<Cause> {
         let event = self.last_event(object, &[])?;
         Some(cause_at(format!("last change: {} ({}), by {}", event.what, event.kind, event.who), event.revision))
+    }
+}
+
+/// Splits `noun name`, or a name alone.
+fn noun_and_name(words: &str) -> (Option<&str>, &str) {
+    match words.trim().split_once(char::is_whitespace) {
+        Some((noun, name)) => (Some(noun), name.trim()),
+        None => (None, words.trim()),
     }
 }
 

@@ -52,15 +52,17 @@ impl InsightService {
         let revisions = (Revision(request.after_revision), Revision(or_endless(request.before_revision)));
         let times = request.since_ms..or_endless(request.until_ms);
         let text = request.text.to_lowercase();
+        let wanted = ObjectFilter::parse(&request.object);
 
         let has_text = |it: &pb::Event| {
             text.is_empty()
                 || [&it.object, &it.what, &it.who, &it.severity].iter().any(|it| it.to_lowercase().contains(&text))
         };
         let find = |view: View<'_>| {
-            let found = view.events(revisions, least, Some(request.object.as_str()).filter(|it| !it.is_empty()));
+            let found = view.events(revisions, least, wanted.exact());
             let found = found.filter(|event| times.contains(&event.at_wall_ms));
-            let mut newest = found.map(|event| event_message(&event, &request.object)).filter(has_text);
+            let mut newest =
+                found.filter_map(|event| Some(event_message(&event, wanted.find_in(&event)?))).filter(has_text);
             (newest.by_ref().take(limit).collect::<Vec<_>>(), newest.next().is_some())
         };
         let (revision, (mut events, more)) = call.view_copy(request.stale, find).await?;
@@ -98,6 +100,63 @@ impl InsightService {
     }
 }
 
+/// The objects whose events a request lists.
+#[derive(Clone, Copy)]
+enum ObjectFilter<'a> {
+    All,
+    /// A kind and a name, as events store them.
+    Exact(&'a str),
+    /// A name alone, of any kind of object.
+    Name(&'a str),
+    /// `device 3`, which events follow with its server.
+    Device(&'a str),
+    /// The id of an MDM. Events spell it `mdm 1` or `mdm mdm1`.
+    Mdm(&'a str),
+}
+
+impl<'a> ObjectFilter<'a> {
+    fn parse(words: &'a str) -> Self {
+        let is_number = |text: &&str| text.parse::<u64>().is_ok();
+        match words.split_once(' ') {
+            None if words.is_empty() => Self::All,
+            None => Self::Name(words),
+            Some(("device", id)) if is_number(&id) => Self::Device(words),
+            Some(_) => mdm_id(words).filter(is_number).map_or(Self::Exact(words), Self::Mdm),
+        }
+    }
+
+    /// Returns the object if the events' index can find it. The other filters visit all events.
+    const fn exact(self) -> Option<&'a str> {
+        match self {
+            Self::Exact(object) => Some(object),
+            Self::All | Self::Name(_) | Self::Device(_) | Self::Mdm(_) => None,
+        }
+    }
+
+    /// Returns the first of the event's objects that matches; an empty one for the event as a whole.
+    fn find_in(self, event: &Event) -> Option<&str> {
+        let objects = std::iter::once(&event.object).chain(event.parts.iter().map(|part| &part.object));
+        match self {
+            Self::All => Some(""),
+            _ => objects.map(String::as_str).find(|object| self.matches(object)),
+        }
+    }
+
+    fn matches(self, object: &str) -> bool {
+        match self {
+            Self::All => true,
+            Self::Exact(wanted) => object == wanted,
+            Self::Name(name) => object.rsplit(' ').next() == Some(name),
+            Self::Device(device) => object.split(" of ").next() == Some(device),
+            Self::Mdm(id) => mdm_id(object) == Some(id),
+        }
+    }
+}
+
+fn mdm_id(object: &str) -> Option<&str> {
+    object.strip_prefix("mdm ").map(|name| name.strip_prefix("mdm").unwrap_or(name))
+}
+
 /// Converts an audit event for the API. If it covers several objects, uses the part about `object`.
 fn event_message(event: &Event, object: &str) -> pb::Event {
     let part = event.parts.iter().find(|part| part.object == object);
@@ -116,4 +175,20 @@ fn event_message(event: &Event, object: &str) -> pb::Event {
         who: event.who.clone(),
         project: event.project.clone(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_is_found_by_each_of_its_spellings() {
+        let objects = ["volume db", "volume db@a", "pool db", "volume mydb", "device 3 of sds a", "mdm 3", "mdm mdm3"];
+        let found = |words| Vec::from_iter(objects.into_iter().filter(|it| ObjectFilter::parse(words).matches(it)));
+        assert_eq!(found("db"), ["volume db", "pool db"]);
+        assert_eq!(found("volume db"), ["volume db"]);
+        assert_eq!(found("device 3"), ["device 3 of sds a"]);
+        assert_eq!(found("mdm mdm3"), ["mdm 3", "mdm mdm3"]);
+        assert_eq!(found(""), objects);
+    }
 }

@@ -1,5 +1,6 @@
 //! The `Insight` service: events, `pflex why` explanations, limits, links and settings.
 
+use pflex_common::clock::rfc3339;
 use pflex_mdm_core::{
     command::{Body, proto},
     health::{Noun, Object, ObjectState},
@@ -74,14 +75,16 @@ impl Insight for InsightService {
         if explanations.is_empty() {
             explanations.extend(unregistered_member(&quorum, &request.object));
         }
+        let mut findings = self.health.findings(&quorum);
+        // A node has the name of one of its daemons, so a name alone means that daemon.
         if explanations.is_empty() {
-            let shown: String = request.object.chars().filter(|c| !c.is_control()).take(MAX_OBJECT_BYTES).collect();
-            return Err(grpc_error_status::status(
-                Reason::NotFound,
-                format!("{shown}: no such object; examples are `volume db`, `sds sds1`, `device 3`, `pg 1.17`"),
-            ));
+            let explain = |state: &State| state.causes().why_nodes(&request.object, &quorum, &mut findings);
+            explanations = self.mdm.read_local_copy(explain);
         }
-        let findings = self.health.findings(&quorum);
+        if explanations.is_empty() {
+            let what = self.mdm.read_local_copy(|state| describe_absence(state, &request.object));
+            return Err(grpc_error_status::status(Reason::NotFound, what));
+        }
         let explanations = explanations.into_iter().map(|it| self.health.explain_findings(&findings, it)).collect();
         Ok(Response::new(WhyReply { explanations }))
     }
@@ -119,6 +122,24 @@ impl Insight for InsightService {
         let body = Body::ChangeSettings(proto::ChangeSettings { entries: entries.collect() });
         call.propose_once(request.request, body).await?;
         Ok(Response::new(self.mdm.read_local(settings_of)))
+    }
+}
+
+/// Says that `words` name no object, and who deleted it if the events still tell.
+fn describe_absence(state: &State, words: &str) -> String {
+    match state.causes().deletion_of(words) {
+        Some((object, event)) => format!(
+            "{object}: it was deleted at {} by {}; `pflex event list --object {}` has its history",
+            rfc3339(event.at_wall_ms),
+            event.who,
+            object.rsplit(' ').next().unwrap_or_default()
+        ),
+        None => {
+            let shown: String = words.chars().filter(|c| !c.is_control()).collect();
+            format!(
+                "{shown}: no such object; examples are `volume db`, `node host2`, `sds sds1`, `device 3`, `pg 1.17`"
+            )
+        }
     }
 }
 

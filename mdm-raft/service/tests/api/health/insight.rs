@@ -54,6 +54,7 @@ async fn events_explanations_limits_and_settings_can_be_queried() {
     let [created] = events(&cluster, "volume v", "").await.try_into().unwrap();
     assert_eq!((created.kind.as_str(), created.who.as_str()), ("volume.create", "test"));
     assert!(created.revision > 0 && created.at_ms > 0);
+    assert_eq!(events(&cluster, "v", "").await, std::slice::from_ref(&created));
     assert!(events(&cluster, "volume v", "critical").await.is_empty());
 
     let [explained] = why(&cluster, "volume v").await.unwrap().explanations.try_into().unwrap();
