@@ -6,6 +6,7 @@
 
 mod csv;
 mod json;
+mod prose;
 mod record;
 mod table;
 mod yaml;
@@ -13,6 +14,7 @@ mod yaml;
 use std::io::{self, IsTerminal as _, Write as _};
 
 use pflex_common::display::escape;
+pub(crate) use prose::prose;
 pub(crate) use record::{Record, Value};
 
 use crate::base::error::Failure;

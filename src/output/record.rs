@@ -1,6 +1,6 @@
 //! The format-independent description of an object: ordered, named fields, each with its visibility in tables.
 
-use pflex_common::display::{names::natural_order, state_label};
+use pflex_common::display::{format_us, names::natural_order, state_label};
 use serde::{
     Serialize, Serializer,
     ser::{SerializeMap as _, SerializeSeq as _},
@@ -45,6 +45,11 @@ impl Value {
 
     pub(crate) fn ratio(ratio: f64) -> Self {
         Self::Thousandths((ratio * 1e3).round() as u64)
+    }
+
+    /// A latency: a number of microseconds in JSON, YAML and CSV, with a unit in a table.
+    pub(crate) fn micros(us: u64) -> Self {
+        Self::from(us).labelled(format_us(us as f64))
     }
 
     /// A set of names, which tables print in natural order.

@@ -1,14 +1,14 @@
 //! Tables for people: columns two blanks apart, and a page of `key: value` lines for one object.
 
-use pflex_common::display::{
-    escape,
-    names::{natural_order, without_repeated_kind},
+use pflex_common::display::{escape, names::natural_order};
+
+use super::{
+    prose,
+    record::{Field, Record},
 };
 
-use super::record::{Field, Record};
-
 /// The keys of the fields in which the cluster names objects by kind and name.
-const PROSE: [&str; 5] = ["object", "what", "who", "why", "text"];
+const PROSE: [&str; 7] = ["object", "what", "who", "why", "text", "leader", "members"];
 
 /// Formats a table with a header and one line per object. All objects have the same fields.
 pub(super) fn rows(records: &[Record], wide: bool) -> String {
@@ -29,7 +29,7 @@ pub(super) fn page(record: &Record, wide: bool) -> String {
 /// Returns a table cell with control characters escaped, so that widths are right and a line feed cannot forge a row.
 fn cell(field: &Field) -> String {
     let text = field.value.cell();
-    let text = if PROSE.contains(&field.key) { without_repeated_kind(&text) } else { text };
+    let text = if PROSE.contains(&field.key) { prose(&text) } else { text };
     escape::line(&text).into_owned()
 }
 

@@ -97,9 +97,9 @@ fn record(job: &Job, measurement: &Measurement) -> Record {
         .column("depth", "DEPTH", job.depth)
         .column("iops", "IOPS", per_second.round() as u64)
         .column("per_second_bytes", "BANDWIDTH/S", Value::Bytes((per_second * job.block_size as f64) as u64))
-        .column("p50_us", "P50 (us)", latencies.quantile_us(0.5))
-        .column("p99_us", "P99 (us)", latencies.quantile_us(0.99))
-        .column("p999_us", "P99.9 (us)", latencies.quantile_us(0.999))
+        .column("p50_us", "P50", latencies.quantile_us(0.5).map(Value::micros))
+        .column("p99_us", "P99", latencies.quantile_us(0.99).map(Value::micros))
+        .column("p999_us", "P99.9", latencies.quantile_us(0.999).map(Value::micros))
         .wide("requests", "REQUESTS", latencies.count())
         .wide("elapsed_ms", "ELAPSED (ms)", elapsed.as_millis() as u64)
 }

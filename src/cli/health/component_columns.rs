@@ -1,7 +1,10 @@
 //! Output columns shared by all components: last heartbeat, failure counts, host and restarts.
 
 use pflex_admin::mdm_read;
-use pflex_proto::pb::{Component, ComponentKind, RegistrationRow, RegistrationsRequest};
+use pflex_proto::{
+    health::Code,
+    pb::{Component, ComponentKind, Reason, RegistrationRow, RegistrationsRequest},
+};
 
 use crate::{
     base::{
@@ -9,7 +12,7 @@ use crate::{
         units::{format_size, format_time},
     },
     connection::session::{Freshness, Session},
-    output::{Record, Value},
+    output::{Record, Value, prose},
 };
 
 /// A component's kind, such as `sds`, as spelled on the command line.
@@ -27,13 +30,26 @@ pub(crate) fn kind(component: &Component) -> &'static str {
 pub(crate) fn display_name(component: &Component) -> String {
     let noun = match component.kind() {
         ComponentKind::Unspecified => "component",
-        ComponentKind::Mdm => "MDM",
+        ComponentKind::Mdm => return component.name.clone(),
         ComponentKind::Sds => "server",
         ComponentKind::Sdc => "client",
         ComponentKind::Mgmt => "console",
     };
-    let id = component.name.strip_prefix("mdm").filter(|_| component.kind() == ComponentKind::Mdm);
-    format!("{noun} {}", id.unwrap_or(&component.name))
+    format!("{noun} {}", component.name)
+}
+
+/// Whether one of the findings already says that the component is not active.
+pub(crate) fn is_reported_inactive(component: &Component, reasons: &[Reason]) -> bool {
+    const INACTIVE: [Code; 6] = [
+        Code::MdmDown,
+        Code::ServerDown,
+        Code::ServerStale,
+        Code::ServerNeverSeen,
+        Code::ClientDown,
+        Code::ConsoleDown,
+    ];
+    let object = prose(&format!("{} {}", kind(component), component.name));
+    reasons.iter().any(|it| it.known_code().is_some_and(|code| INACTIVE.contains(&code)) && prose(&it.object) == object)
 }
 
 /// The time since the last heartbeat, like `3 s ago`; empty if the answering MDM does not know it.

@@ -13,11 +13,7 @@ use pflex_admin::{
     probe::{self, ProbeResult},
 };
 use pflex_common::{
-    display::{
-        escape, format_ms,
-        names::{natural_order, without_repeated_kind},
-        state_phrase,
-    },
+    display::{escape, format_ms, names::natural_order, state_phrase},
     net::{Endpoint, TlsContext},
 };
 use pflex_proto::{
@@ -189,6 +185,12 @@ struct ClientIo {
     stats: SdcStats,
 }
 
+impl ClientIo {
+    fn has_done_io(&self) -> bool {
+        self.stats.volumes.iter().any(|it| [it.reads, it.writes, it.in_flight.into(), it.retries, it.errors] != [0; 5])
+    }
+}
+
 async fn client_stats(status: &ClusterStatus, tls: &TlsContext) -> Vec<ClientIo> {
     let clients = status.components.iter().filter(|component| component.kind() == ComponentKind::Sdc);
     let probes = clients.take(MAX_CLIENTS).filter_map(|component| {
@@ -222,7 +224,7 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
         writeln!(text, "{key:<11}{}", escape::line(&value)).expect("writing to a string does not fail");
     };
     for reason in &status.reasons {
-        line("", without_repeated_kind(&format!("{}: {}: {}", reason.severity, reason.object, reason.why)));
+        line("", output::prose(&format!("{}: {}: {}", reason.severity, reason.object, reason.why)));
     }
     let count = |spare: bool, noun: &str| {
         let members = || status.members.iter().filter(|member| member.spare == spare);
@@ -232,7 +234,7 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     let leader = match status.members.iter().find(|member| member.id == status.leader) {
         Some(member) => {
             let address = member.addresses.as_ref().map(|addresses| addresses.api.as_str()).unwrap_or("-");
-            format!("leader is MDM {} at {address}, term {}", member.id, status.term)
+            format!("leader is mdm{} at {address}, term {}", member.id, status.term)
         }
         None => format!("no leader known in term {}", status.term),
     };
@@ -286,10 +288,11 @@ fn render_status(status: &ClusterStatus, servers: &[Sds], io: &[ClientIo], colou
     if let Some(words) = rebuild_summary(status) {
         line("rebuild", words);
     }
-    for client in io {
+    for client in io.iter().filter(|client| client.has_done_io()) {
         line("io", client_line(client));
     }
-    for component in status.components.iter().filter(|component| component.status != "ACTIVE") {
+    let inactive = status.components.iter().filter(|component| component.status != "ACTIVE");
+    for component in inactive.filter(|component| !component_columns::is_reported_inactive(component, &status.reasons)) {
         let last_seen = component_columns::last_seen(component);
         let last_seen = if last_seen.is_empty() { last_seen } else { format!(", last seen {last_seen}") };
         line(
@@ -471,7 +474,7 @@ mod tests {
         let mut lines = screen.lines();
         assert_eq!(lines.next(), Some("health:    degraded"));
         assert_eq!(lines.next().map(str::trim), Some("warning: sds1: it is down"));
-        assert!(screen.contains("3 of 3 members up; leader is MDM 2 at -, term 4"), "{screen}");
+        assert!(screen.contains("3 of 3 members up; leader is mdm2 at -, term 4"), "{screen}");
         assert!(screen.contains("1 of 2 active; down: sds1"), "{screen}");
         assert!(screen.contains("24 active, 40 degraded, 0 unavailable"));
         assert!(screen.lines().count() < 24, "one screen");
@@ -546,6 +549,25 @@ mod tests {
         assert!(render_status(&status, &[], &[], false).contains("1 job running, 2 waiting; "));
         status.rebuilds_running = 0;
         assert!(render_status(&status, &[], &[], false).contains("2 jobs waiting; "));
+    }
+
+    #[test]
+    fn idle_clients_and_reported_failures_get_no_lines_of_their_own() {
+        let down = Component { name: "mdm2".into(), status: "DOWN".into(), ..Component::default() };
+        let mut status =
+            ClusterStatus { components: vec![Component { kind: ComponentKind::Mdm.into(), ..down }], ..status() };
+        let io = [("idle", 0), ("busy", 1)].map(|(name, reads)| {
+            let volumes = vec![pflex_proto::pb::VolumeStats { reads, ..Default::default() }];
+            ClientIo { name: name.into(), stats: SdcStats { volumes, ..SdcStats::default() } }
+        });
+        let shown = render_status(&status, &[], &io, false);
+        assert!(
+            shown.contains("inactive:  mdm2 is down") && shown.contains("busy") && !shown.contains("idle"),
+            "{shown}"
+        );
+        status.add_reasons([Reason::new(Code::MdmDown, Severity::Warning, "mdm 2".to_owned(), "down".to_owned())]);
+        let shown = render_status(&status, &[], &io, false);
+        assert!(shown.contains("warning: mdm2: down") && !shown.contains("inactive:"), "{shown}");
     }
 
     #[test]

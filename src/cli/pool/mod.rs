@@ -30,8 +30,12 @@ use super::{
 };
 use crate::{
     base::error::Failure,
-    connection::{lists::freshness, session::Session},
-    output::{Record, Value},
+    connection::{
+        lists::{freshness, list_named},
+        session::{Freshness, Session},
+    },
+    output::{Document, Format, Record, Value},
+    steps::pool::fetch_pool,
     terminal::confirm::ConfirmArgs,
 };
 
@@ -163,7 +167,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create(args) => {
             let name = args.name.clone();
             create::run(&session, args).await?;
-            verbs::print::<Pools>(env, &session, &name).await
+            print_created(env, &session, &name).await
         }
         Verb::List { view } => verbs::list::<Pools>(env, &session, &view).await,
         Verb::Show { name, view } => verbs::show::<Pools>(env, &session, &name, &view).await,
@@ -200,6 +204,31 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         }
         Verb::Delete { name, confirm } => verbs::remove::<Pools>(&session, &name, confirm).await,
     }
+}
+
+/// Prints a new pool, and warns if it cannot take data. A table has one row: most of a pool's page is still empty.
+async fn print_created(env: &CommandEnv, session: &Session, name: &str) -> Result<(), Failure> {
+    let what = format!("show pool {name}");
+    if let Some(warning) = lack_of_devices(&fetch_pool(session, &what, name).await?) {
+        eprintln!("warning: {warning}");
+    }
+    if env.format(Format::Table) != Format::Table {
+        return verbs::print::<Pools>(env, session, name).await;
+    }
+    let records = Pools::records(session, &what, list_named(Freshness::Linearizable, name)).await?;
+    env.print(&Document::List(Pools::PLURAL, records))
+}
+
+/// A coded pool's protection says this in its own terms.
+fn lack_of_devices(row: &PoolRow) -> Option<String> {
+    let Pool { name, copies, .. } =
+        row.pool.as_ref().filter(|pool| pool.erasure.is_none() && row.pgs_unassigned > 0)?;
+    let needed =
+        if *copies == 1 { "a device".to_owned() } else { format!("devices on {copies} servers or fault sets") };
+    Some(format!(
+        "pool {name} takes no data, and the cluster is degraded, until it has {needed}; add disks with `pflex setup \
+         add-disk DISK --pool {name}`, or undo this with `pflex pool delete {name}`"
+    ))
 }
 
 fn warn_of_min_in_sync(pool: &Pool) {
@@ -276,6 +305,15 @@ fn rebuild_time(estimate: RebuildEstimate) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_new_pool_without_enough_devices_is_reported() {
+        let pool = Some(Pool { name: "fast".into(), copies: 3, ..Pool::default() });
+        let placed = PoolRow { pool, ..PoolRow::default() };
+        assert_eq!(lack_of_devices(&placed), None);
+        let warning = lack_of_devices(&PoolRow { pgs_unassigned: 64, ..placed }).unwrap();
+        assert!(warning.contains("devices on 3 servers") && warning.contains("--pool fast"), "{warning}");
+    }
 
     #[test]
     fn placement_groups_come_in_powers_of_two() {

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::Subcommand;
 use pflex_admin::{Admin, mdm_read};
-use pflex_common::clock::wall_ms;
+use pflex_common::{clock::wall_ms, display::format_ms};
 use pflex_mdm_core::state::model;
 use pflex_proto::pb::{
     AssignScheduleRequest, Calendar, ChangeScheduleRequest, DeleteRequest, DeleteScheduleRequest, EntityKind,
@@ -327,13 +327,16 @@ fn record(schedule: Schedule) -> Record {
         (false, true) => "ok",
         (false, false) => "failing",
     };
+    let every = Value::from(schedule.every_minutes).labelled(format_ms(u64::from(schedule.every_minutes) * 60_000));
+    // The reply's travel time would show as changing milliseconds.
+    let next_ms = (wall_ms() + schedule.next_in_ms + 500) / 1_000 * 1_000;
     Record::named(&schedule.name)
         .column("name", "NAME", &schedule.name)
         .wide("id", "ID", schedule.id)
         .project(&schedule.project)
-        .column("every_minutes", "EVERY (MINUTES)", schedule.every_minutes)
+        .column("every_minutes", "EVERY", every)
         .column("keep", "KEEP", schedule.keep)
-        .column("next_at", "NEXT", (!schedule.paused).then(|| Value::Time(wall_ms() + schedule.next_in_ms)))
+        .column("next_at", "NEXT", (!schedule.paused).then_some(Value::Time(next_ms)))
         .column("volumes", "VOLUMES", Value::names(volumes))
         .column("at", "AT", unless_empty(at))
         .column("on", "ON", unless_empty(on))

@@ -45,7 +45,7 @@ async fn server_records(row: &SdsRow, tls: &TlsContext) -> Vec<Record> {
 fn record(sds: &str, device: &DeviceStats) -> Record {
     let rates = device.rates.unwrap_or_default();
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
-    let p = |operation: &str, part: f64| quantile(&device.latencies, operation, part).map_or(Value::Null, Value::from);
+    let p = |operation: &str, part: f64| quantile(&device.latencies, operation, part).map(Value::micros);
     let journal_percent = match device.journal_bytes {
         0 => 0,
         bytes => device.journal_used_bytes.saturating_mul(100) / bytes,
@@ -60,13 +60,13 @@ fn record(sds: &str, device: &DeviceStats) -> Record {
         .hidden("read_bytes_per_second", rates.read_bytes_per_second.round() as u64)
         .column("write_rate", "WRITTEN", per_second(rates.written_bytes_per_second))
         .hidden("written_bytes_per_second", rates.written_bytes_per_second.round() as u64)
-        .column("read_p99_us", "READ P99 US", p("client.read", 0.99))
-        .column("write_p99_us", "WRITE P99 US", p("client.write", 0.99))
-        .wide("read_p50_us", "READ P50 US", p("client.read", 0.5))
-        .wide("write_p50_us", "WRITE P50 US", p("client.write", 0.5))
-        .wide("disk_read_p99_us", "DISK READ P99 US", p("disk.read", 0.99))
-        .wide("disk_journal_p99_us", "JOURNAL P99 US", p("disk.journal", 0.99))
-        .wide("disk_sync_p99_us", "SYNC P99 US", p("disk.sync", 0.99))
+        .column("read_p99_us", "READ P99", p("client.read", 0.99))
+        .column("write_p99_us", "WRITE P99", p("client.write", 0.99))
+        .wide("read_p50_us", "READ P50", p("client.read", 0.5))
+        .wide("write_p50_us", "WRITE P50", p("client.write", 0.5))
+        .wide("disk_read_p99_us", "DISK READ P99", p("disk.read", 0.99))
+        .wide("disk_journal_p99_us", "JOURNAL P99", p("disk.journal", 0.99))
+        .wide("disk_sync_p99_us", "SYNC P99", p("disk.sync", 0.99))
         .wide("resync_rate", "RESYNC", per_second(rates.resync_bytes_per_second))
         .hidden("resync_bytes_per_second", rates.resync_bytes_per_second.round() as u64)
         .column("used_bytes", "USED", Value::Bytes(device.used_bytes))

@@ -62,7 +62,7 @@ async fn client_records(row: &SdcRow, only_host: Option<u32>, tls: &TlsContext) 
 
 fn record(sdc: &str, volume: &VolumeStats) -> Record {
     let per_second = |bytes: f64| format!("{}/s", format_size(bytes as u64));
-    let p = |operation: &str, part: f64| quantile(&volume.latencies, operation, part).map_or(Value::Null, Value::from);
+    let p = |operation: &str, part: f64| quantile(&volume.latencies, operation, part).map(Value::micros);
     // An absent IOPS or bandwidth limit is printed as null, because 0 could be read as "nothing allowed".
     let limit = |value: u64| Some(value).filter(|value| *value > 0);
     Record::new(&volume.name)
@@ -76,18 +76,18 @@ fn record(sdc: &str, volume: &VolumeStats) -> Record {
         .hidden("read_bytes_per_second", volume.read_bytes_per_second.round() as u64)
         .column("write_rate", "WRITTEN", per_second(volume.written_bytes_per_second))
         .hidden("written_bytes_per_second", volume.written_bytes_per_second.round() as u64)
-        .column("read_p99_us", "READ P99 US", p("read", 0.99))
-        .column("write_p99_us", "WRITE P99 US", p("write", 0.99))
-        .wide("read_p50_us", "READ P50 US", p("read", 0.5))
-        .wide("write_p50_us", "WRITE P50 US", p("write", 0.5))
-        .wide("flush_p99_us", "FLUSH P99 US", p("flush", 0.99))
+        .column("read_p99_us", "READ P99", p("read", 0.99))
+        .column("write_p99_us", "WRITE P99", p("write", 0.99))
+        .wide("read_p50_us", "READ P50", p("read", 0.5))
+        .wide("write_p50_us", "WRITE P50", p("write", 0.5))
+        .wide("flush_p99_us", "FLUSH P99", p("flush", 0.99))
         .wide("reads", "READS", volume.reads)
         .wide("read_bytes", "READ BYTES", Value::Bytes(volume.read_bytes))
         .wide("writes", "WRITES", volume.writes)
         .wide("written_bytes", "WRITTEN BYTES", Value::Bytes(volume.written_bytes))
         .wide("retries", "RETRIES", volume.retries)
         .column("errors", "ERRORS", volume.errors)
-        .wide("longest_stall_us", "LONGEST STALL US", volume.longest_stall_us)
+        .wide("longest_stall_us", "LONGEST STALL", Value::micros(volume.longest_stall_us))
         .column("iops_limit", "IOPS LIMIT", limit(volume.iops_limit))
         .column(
             "bandwidth_limit_bytes",
@@ -95,7 +95,7 @@ fn record(sdc: &str, volume: &VolumeStats) -> Record {
             limit(volume.bandwidth_limit).map_or(Value::Null, Value::Bytes),
         )
         .column("throttled", "THROTTLED", volume.throttled)
-        .wide("throttled_us", "THROTTLED US", volume.throttled_us)
+        .wide("throttled_us", "THROTTLED FOR", Value::micros(volume.throttled_us))
         .wide("waiting", "WAITING", volume.waiting)
         .wide("device", "DEVICE", volume.attachment.as_ref().map(|attachment| &attachment.device))
 }
@@ -130,6 +130,7 @@ mod tests {
         ] {
             assert!(json.contains(part), "no {part:?} in {json}");
         }
-        assert!(render(&list, Format::Table).contains("sdc1"));
+        let table = render(&list, Format::Table);
+        assert!(table.contains("sdc1") && table.contains("399 µs"), "{table}");
     }
 }

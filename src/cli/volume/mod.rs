@@ -49,7 +49,7 @@ use crate::{
         lists::{expect_one, list_all, list_named},
         session::{Freshness, Session},
     },
-    output::{Document, Value},
+    output::Document,
     terminal::confirm::ConfirmArgs,
 };
 pub(crate) use output_record::warn_without_data;
@@ -324,16 +324,12 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             view.show(env, async || {
                 let fresh = view.freshness();
                 let volume = find(&session, fresh, "show", &name).await?;
-                let record = Lookup::load(&session, fresh).await?.record(&volume);
-                let record = space_columns::with_usage(record, &session, fresh, &volume).await?;
+                let names = Lookup::load(&session, fresh).await?;
+                let record = space_columns::with_usage(names.record(&volume), &session, fresh, &volume).await?;
                 let record = protection_columns::with_protection(record, &session, fresh, &volume).await?;
                 let own =
                     session.admin(fresh).await?.attributes(EntityKind::Volume, volume.id).await.unwrap_or_default();
-                let record = record.detail("iops_limit", "IOPS LIMIT", own.csi_iops_limit).detail(
-                    "bandwidth_limit_bytes",
-                    "BANDWIDTH LIMIT",
-                    own.csi_bandwidth_limit.map(Value::Bytes),
-                );
+                let record = names.with_limits(record, &volume, &own);
                 let usage = session.leader().await?.usage_for_display(&volume).await;
                 Ok(Document::One(attach::with_attachments(record, &usage)))
             })
@@ -378,7 +374,9 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let request =
                 LimitMappingRequest { request: None, volume, sdc, iops_limit: iops, bandwidth_limit: bandwidth };
             let volume = session.change(&what, Admin::limit_mapping, request).await?;
-            print(env, &session, &volume).await
+            let names = Lookup::load(&session, Freshness::Linearizable).await.unwrap_or_default();
+            let own = session.leader().await?.attributes(EntityKind::Volume, volume.id).await.unwrap_or_default();
+            env.print(&Document::One(names.with_limits(names.record(&volume), &volume, &own)))
         }
         Verb::Unmap(args) => unmap::run(args, env, &session).await,
         Verb::Delete { names, with_snapshots, confirm } => delete::run(&session, &names, with_snapshots, confirm).await,

@@ -1,7 +1,8 @@
 //! The output record of a volume.
 
 use pflex_common::display::safety_warnings;
-use pflex_proto::pb::{Access, Mapping, TokenMode, Volume};
+use pflex_mdm_core::state::describe_limits;
+use pflex_proto::pb::{Access, Attributes, Mapping, TokenMode, Volume};
 
 use crate::{
     base::error::Failure,
@@ -53,6 +54,19 @@ impl Lookup {
             .project(&volume.project)
     }
 
+    /// Adds the limits that new mappings get, and those of the present mappings.
+    pub(super) fn with_limits(&self, record: Record, volume: &Volume, own: &Attributes) -> Record {
+        let describe = |mapping: &Mapping| {
+            let limits = describe_limits(mapping.iops_limit, mapping.bandwidth_limit)?;
+            Some(format!("{limits} on {}", self.sdcs.name_of(mapping.sdc_id)))
+        };
+        let in_effect = Value::sentences(volume.mappings.iter().filter_map(describe).collect());
+        record
+            .detail("iops_limit", "IOPS LIMIT", own.csi_iops_limit)
+            .detail("bandwidth_limit_bytes", "BANDWIDTH LIMIT", own.csi_bandwidth_limit.map(Value::Bytes))
+            .detail("limits_in_effect", "LIMITS IN EFFECT", in_effect)
+    }
+
     fn mapping(&self, mapping: &Mapping) -> Value {
         let access = match mapping.access() {
             Access::ReadWrite | Access::Unspecified => "rw",
@@ -102,5 +116,8 @@ mod tests {
         assert_eq!(json["mappings"][0]["access"], "ro");
         assert!(json["mappings"][0]["iops_limit"].is_null());
         assert_eq!(json["mappings"][0]["bandwidth_limit_bytes"], 5);
+        let limits = Lookup::default().with_limits(Record::new("db"), &volume, &Attributes::default());
+        let page = crate::output::render(&Document::One(limits), Format::Table);
+        assert!(page.contains("limits in effect:  5 B/s on "), "{page}");
     }
 }

@@ -34,10 +34,14 @@ pub(in crate::cli) async fn with_usage(
         Freshness::Stale => None,
         Freshness::Linearizable => Some(mdm_read!(session, &what, fresh, Snapshots.usage(request))?),
     };
+    let is_counted = usage.is_some_and(|usage| usage.complete);
     Ok(with_allocation(record, volume)
         .detail("written_bytes", "WRITTEN", usage.map(|usage| Value::Bytes(usage.written_bytes)))
         .detail("snapshot_bytes", "HELD BY SNAPSHOTS", usage.map(|usage| Value::Bytes(usage.snapshot_bytes)))
         .detail("tree_bytes", "WHOLE TREE", usage.map(|usage| Value::Bytes(usage.tree_bytes)))
-        .detail("chunks_to_merge", "CHUNKS TO MERGE", usage.map(|usage| usage.chunks_to_merge))
-        .detail("space_counted", "ALL COUNTED", usage.is_some_and(|usage| usage.complete)))
+        .wide("chunks_to_merge", "CHUNKS TO MERGE", usage.map(|usage| usage.chunks_to_merge))
+        .shown_if(!is_counted, |record| {
+            let note = Value::from(is_counted).labelled("not all counted yet; they may be too low");
+            record.detail("space_counted", "THESE FIGURES", note)
+        }))
 }
