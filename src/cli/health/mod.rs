@@ -2,6 +2,7 @@
 
 pub(super) mod alert;
 pub(super) mod audit_events;
+mod bottleneck;
 pub(super) mod component_columns;
 pub(super) mod component_status;
 mod fault_sets;

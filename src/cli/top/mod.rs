@@ -159,6 +159,7 @@ mod testing {
     /// Two clients that share the volume `db`, a client without volumes, and a server with two devices.
     pub(super) fn report() -> Report {
         let writes = |count: u64, us: u64| Load {
+            is_throttled: false,
             read: Flow::default(),
             write: Flow {
                 iops: count as f64,

@@ -28,12 +28,15 @@ pub(super) struct ProcessLoad {
 pub(super) struct Load {
     pub(super) read: Flow,
     pub(super) write: Flow,
+    /// Whether a mapping's limit delayed requests.
+    pub(super) is_throttled: bool,
 }
 
 impl Load {
     pub(super) fn add(&mut self, other: &Self) {
         self.read.add(&other.read);
         self.write.add(&other.write);
+        self.is_throttled |= other.is_throttled;
     }
 
     /// Reads and writes together.
@@ -82,7 +85,7 @@ impl Sample {
         let parts = own.chain(of_hosts).map(|(host, volume)| {
             let read = Counters::new(volume.reads, volume.read_bytes, &volume.latencies, "read");
             let write = Counters::new(volume.writes, volume.written_bytes, &volume.latencies, "write");
-            ((host, volume.volume_id), Part { name: volume.name, read, write })
+            ((host, volume.volume_id), Part { name: volume.name, read, write, throttled: volume.throttled })
         });
         Self { uptime_ms: stats.uptime_ms, parts: parts.collect() }
     }
@@ -91,7 +94,10 @@ impl Sample {
         let parts = stats.devices.into_iter().map(|device| {
             let read = Counters::new(device.reads, device.read_bytes, &device.latencies, "client.read");
             let write = Counters::new(device.writes, device.written_bytes, &device.latencies, "client.write");
-            ((0, u64::from(device.device_id)), Part { name: format!("{server}/{}", device.device_id), read, write })
+            (
+                (0, u64::from(device.device_id)),
+                Part { name: format!("{server}/{}", device.device_id), read, write, throttled: 0 },
+            )
         });
         Self { uptime_ms: stats.uptime_ms, parts: parts.collect() }
     }
@@ -104,7 +110,7 @@ impl Sample {
             let before = earlier.parts.get(id)?;
             let read = part.read.since(&before.read, seconds)?;
             let write = part.write.since(&before.write, seconds)?;
-            Some((part.name.clone(), Load { read, write }))
+            Some((part.name.clone(), Load { read, write, is_throttled: part.throttled > before.throttled }))
         });
         Some(loads.collect())
     }
@@ -115,6 +121,8 @@ struct Part {
     name: String,
     read: Counters,
     write: Counters,
+    /// The requests that a limit has delayed.
+    throttled: u64,
 }
 
 #[derive(Debug)]
@@ -166,10 +174,20 @@ mod tests {
     #[test]
     fn rates_and_latencies_cover_only_the_interval() {
         let loads = client(12_500, 1, 1_000, 500).since(&client(10_000, 1, 0, 500)).unwrap();
-        let Load { read, write } = &loads[0].1;
+        let Load { read, write, .. } = &loads[0].1;
         assert_eq!((write.iops, write.bytes_per_second), (400.0, 400.0 * 4096.0));
         assert_eq!((write.mean_latency_us(), write.latency.quantile_us(0.99)), (Some(100), Some(100)));
         assert_eq!((read.iops, read.mean_latency_us()), (0.0, None));
+    }
+
+    #[test]
+    fn a_volume_is_throttled_if_requests_were_delayed_in_the_interval() {
+        let sample = |uptime_ms, throttled| {
+            let volumes = vec![VolumeStats { throttled, ..VolumeStats::default() }];
+            Sample::of_client(SdcStats { uptime_ms, volumes, ..SdcStats::default() })
+        };
+        let is_throttled = |count| sample(2_000, count).since(&sample(1_000, 5)).unwrap()[0].1.is_throttled;
+        assert_eq!([5, 6].map(is_throttled), [false, true]);
     }
 
     #[test]

@@ -62,7 +62,8 @@ fn record(report: &Report, view: View) -> Record {
 }
 
 fn with_row(record: Record, (name, load): &Row) -> Record {
-    FIGURES.iter().fold(record.hidden("name", name), |record, (key, column)| record.hidden(key, column.figure(load)))
+    let add = |record: Record, (key, column): &(&'static str, Column)| record.hidden(key, column.figure(load));
+    FIGURES.iter().fold(record.hidden("name", name), add).hidden("throttled", load.is_throttled)
 }
 
 fn texts<const N: usize>(fields: [(&'static str, &String); N]) -> Value {

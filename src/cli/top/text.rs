@@ -1,7 +1,7 @@
 //! Renders a report for people: as a screen that fits a window, or as plain text.
 
 use clap::ValueEnum as _;
-use pflex_common::display::{escape, names::without_repeated_kind};
+use pflex_common::display::{escape, names::format_names};
 
 use super::{
     Report,
@@ -9,10 +9,16 @@ use super::{
     rates::Load,
     view::{By, Column, Row, View},
 };
-use crate::base::units::{format_size, format_time};
+use crate::{
+    base::units::{format_size, format_time},
+    output::prose,
+};
 
 /// The header shows this many jobs and this many health reasons, to leave room for the table.
 const MAX_HEADER_ITEMS: usize = 3;
+/// A window shows one job and one reason for each this many lines of its height.
+const LINES_PER_HEADER_ITEM: usize = 16;
+const LABEL_WIDTH: usize = 9;
 /// A window too narrow for the names and the sort column shortens the names, but not below this.
 const MIN_NAME_WIDTH: usize = 8;
 const KEYS: &str = "q quit  v volumes  c clients  s servers  d devices  < > sort  r reverse";
@@ -27,7 +33,7 @@ pub(super) struct Size {
 /// The header and the whole table, followed by an empty line.
 pub(super) fn plain(report: &Report, view: View) -> String {
     let rows = view.rows(&report.loads);
-    let lines = header(report).into_iter().chain(table(&rows, view, usize::MAX, false));
+    let lines = header(report, None).into_iter().chain(table(&rows, view, usize::MAX, false));
     lines.map(|line| format!("{}\n", escape::line(&line))).collect::<String>() + "\n"
 }
 
@@ -41,7 +47,7 @@ pub(super) fn screen(report: Option<&Report>, view: View, size: Size, colours: b
             _ => "1;31",
         };
         let styles = std::iter::once(Some(health)).chain(std::iter::repeat(None));
-        lines = header(report).into_iter().zip(styles).take(size.height / 2).collect();
+        lines = header(report, Some(size)).into_iter().zip(styles).take(size.height / 2).collect();
         lines.push((String::new(), None));
         let rows = view.rows(&report.loads);
         // The column titles and the keys take a line each.
@@ -74,7 +80,8 @@ pub(super) fn warnings(report: &Report) -> Vec<String> {
     silent.into_iter().chain(report.overview.error.clone()).collect()
 }
 
-fn header(report: &Report) -> Vec<String> {
+/// Without a window, lines have any length.
+fn header(report: &Report, window: Option<Size>) -> Vec<String> {
     let overview = &report.overview;
     let mut total = Load::default();
     let clients = View { by: By::Client, sort: Column::Name, reversed: false };
@@ -87,18 +94,38 @@ fn header(report: &Report) -> Vec<String> {
         format!("clients: {iops} IOPS, {read} read, {written} written"),
     ];
     lines.extend(warnings(report).iter().map(|warning| format!("missing: {warning}")));
-    let mut list = |label: &str, items: Vec<String>, command: &str| {
-        lines.extend(items.iter().take(MAX_HEADER_ITEMS).map(|item| format!("{label:<9}{item}")));
-        if items.len() > MAX_HEADER_ITEMS {
-            lines.push(format!("{label:<9}and {} more; see {command}", items.len() - MAX_HEADER_ITEMS));
-        }
-    };
-    let jobs = overview.jobs.iter().map(Job::describe).collect();
-    list("job:", jobs, "`pflex top --count 1 -o yaml`");
-    let reasons =
-        overview.reasons.iter().map(|reason| without_repeated_kind(&format!("{}: {}", reason.object, reason.why)));
-    list("reason:", reasons.collect(), "`pflex status`");
+    let volumes = View { by: By::Volume, ..clients }.rows(&report.loads);
+    let throttled: Vec<_> =
+        volumes.iter().filter(|(_, load)| load.is_throttled).map(|(name, _)| name.as_str()).collect();
+    lines.extend((!throttled.is_empty()).then(|| format!("limits:  throttled: {}", format_names(&throttled))));
+    let jobs: Vec<_> = overview.jobs.iter().map(Job::describe).collect();
+    let jobs = list("job", &jobs, "`pflex top --count 1 -o yaml`", window);
+    // A job's countdown is at the end of its text.
+    lines.extend(jobs.into_iter().flat_map(|line| wrap(line, window.map_or(usize::MAX, |size| size.width))));
+    let reasons: Vec<_> = overview.reasons.iter().map(|it| prose(&format!("{}: {}", it.object, it.why))).collect();
+    lines.extend(list("reason", &reasons, "`pflex status`", window));
     lines
+}
+
+/// Labels the first items. In a window, their labels count the rest, which saves a line.
+fn list(label: &str, items: &[String], command: &str, window: Option<Size>) -> Vec<String> {
+    let room = window.map_or(MAX_HEADER_ITEMS, |size| (size.height / LINES_PER_HEADER_ITEM).clamp(1, MAX_HEADER_ITEMS));
+    let line = |label: String, text: &str| format!("{:<LABEL_WIDTH$}{text}", label + ": ");
+    let shown = items.iter().take(room);
+    if window.is_some() && items.len() > room {
+        return (1..).zip(shown).map(|(n, item)| line(format!("{label} {n}/{}", items.len()), item)).collect();
+    }
+    let more = (items.len() > room).then(|| format!("and {} more; see {command}", items.len() - room));
+    shown.chain(&more).map(|item| line(label.to_owned(), item)).collect()
+}
+
+/// Continues a line that is too long on a second one.
+fn wrap(line: String, width: usize) -> Vec<String> {
+    let end = line.char_indices().nth(width).map(|(at, _)| at);
+    match end.and_then(|end| line[..end].rfind(' ')).filter(|at| *at > LABEL_WIDTH) {
+        Some(at) => vec![line[..at].to_owned(), format!("{:LABEL_WIDTH$}{}", "", &line[at + 1..])],
+        None => vec![line],
+    }
 }
 
 /// The column titles and the rows, in the columns that fit `width`. The name and the sort column are always shown.
@@ -195,6 +222,28 @@ mod tests {
                 assert!(!lines.concat().contains(char::is_control), "{lines:?}");
             }
         }
+    }
+
+    #[test]
+    fn a_throttled_volume_is_named() {
+        let mut report = report();
+        assert!(!plain(&report, VIEW).contains("throttled"));
+        report.loads[1].parts[0].1.is_throttled = true;
+        assert!(plain(&report, VIEW).contains("\nlimits:  throttled: db\n"));
+    }
+
+    #[test]
+    fn under_faults_the_header_is_short_and_keeps_the_countdown() {
+        let mut report = report();
+        let progress =
+            "0 of 43 PGs done, waiting for sds2 to return; rebuild to other servers starts in 9m51s".to_owned();
+        let job =
+            Job { kind: "rebuild".into(), pool: "default".into(), volume: None, state: "waiting".into(), progress };
+        report.overview.jobs = vec![job];
+        report.overview.reasons = vec![pflex_proto::pb::Reason::default(); 5];
+        let lines = screen(Some(&report), VIEW, Size { width: 80, height: 24 }, false);
+        assert!(lines[3].trim_end().ends_with("starts in 9m51s"), "{lines:#?}");
+        assert!(lines[4].starts_with("reason 1/5: ") && lines[6].starts_with("VOLUME"), "{lines:#?}");
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl Column {
     /// The column's value in requests or bytes per second, or in microseconds. `None` for the name, and for a latency
     /// without requests.
     pub(super) fn figure(self, load: &Load) -> Option<u64> {
-        let Load { read, write } = load;
+        let Load { read, write, .. } = load;
         let rate = |rate: f64| Some(rate.round() as u64);
         match self {
             Self::Name => None,
