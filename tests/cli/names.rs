@@ -30,6 +30,13 @@ fn names_are_ordered_and_written_for_people_and_unchanged_for_programs() {
         assert!(String::from_utf8(events).unwrap().contains(",mdm mdm1,"), "{object}");
     }
     cluster.expect(0, "cluster transfer-leader mdm1");
+    assert!(cluster.expect(0, "why node sds1").starts_with("node "));
+    cluster.expect(0, "volume delete v3 --yes");
+    let gone = cluster.run("why volume v3", &[]);
+    assert!(gone.status.code() == Some(3) && stderr(&gone).contains("it was deleted at 20"), "{}", stderr(&gone));
+    let history = cluster.expect(0, "event list --object v3");
+    assert!(history.contains("WHO") && history.contains("deleted") && !history.contains("v10"), "{history}");
+    assert!(stderr(&cluster.run("settings set rebuild.dealy_ms=1", &[])).contains("did you mean rebuild.delay_ms?"));
 
     let nqn = "nqn.2014-08.com.example:web";
     for _ in 0..2 {

@@ -5,5 +5,6 @@ pub(super) mod completion_script;
 pub(super) mod man_pages;
 pub(super) mod name_completion;
 pub(super) mod overview;
+mod suggestions;
 pub(super) mod usage_errors;
 pub(super) mod version;

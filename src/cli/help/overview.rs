@@ -50,7 +50,10 @@ const NEIGHBOURS: &[&[(&str, &str)]] = &[
 
 pub(crate) fn add(program: Command) -> Command {
     let width = program.get_subcommands().map(|it| it.get_name().len()).max().unwrap_or_default();
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    // The examples come before the long list of commands. Manual pages keep them with the other notes.
+    let notes = program.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let (examples, rest) = notes.split_once("\n\n").unwrap_or((&notes, ""));
+    let mut template = format!("{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{examples}\n");
     for (task, names) in GROUPS {
         let _ = writeln!(template, "\n{task}:");
         for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
@@ -58,7 +61,7 @@ pub(crate) fn add(program: Command) -> Command {
             let _ = writeln!(template, "  {:width$}  {about}", command.get_name());
         }
     }
-    name_neighbours(program.help_template(template + "\nOptions:\n{options}{after-help}"), "pflex")
+    name_neighbours(program.help_template(template + "\nOptions:\n{options}\n\n" + rest), "pflex")
 }
 
 fn name_neighbours(mut command: Command, path: &str) -> Command {
@@ -92,6 +95,7 @@ mod tests {
             help.contains("\nEveryday:\n  up ") && help.contains("--timeout") && help.contains("Exit status"),
             "{help}"
         );
+        assert!(help.rfind("Examples:").unwrap() < help.find("Everyday:").unwrap(), "{help}");
     }
 
     #[test]

@@ -3,8 +3,9 @@
 
 use std::process::ExitCode;
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
 
+use super::suggestions;
 use crate::base::error::{Exit, one_line};
 
 pub(crate) fn report(error: &clap::Error) -> ExitCode {
@@ -19,15 +20,24 @@ pub(crate) fn report(error: &clap::Error) -> ExitCode {
             ExitCode::from(Exit::Usage as u8)
         }
         _ => {
-            eprintln!("{}", line(&error.render().to_string()));
+            eprintln!("{}", describe(error));
             ExitCode::from(Exit::Usage as u8)
         }
     }
 }
 
+fn describe(error: &clap::Error) -> String {
+    let unknown = match error.kind() {
+        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand),
+        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg),
+        _ => None,
+    };
+    line(&error.render().to_string(), unknown.map(ToString::to_string).as_deref())
+}
+
 /// Joins clap's error and tips into one line. Of the usage paragraph, only the command path is kept, for the `--help`
-/// hint.
-fn line(rendered: &str) -> String {
+/// hint. Advice for the `unknown` word replaces the tips.
+fn line(rendered: &str, unknown: Option<&str>) -> String {
     let mut message = Vec::new();
     let mut tips = Vec::new();
     let mut path = "pflex".to_owned();
@@ -43,7 +53,12 @@ fn line(rendered: &str) -> String {
             message.push(text);
         }
     }
-    message.extend(tips);
+    let advice = unknown.and_then(|word| {
+        let program = crate::cli::command();
+        let command = path.split(' ').skip(1).try_fold(&program, |parent, name| parent.find_subcommand(name))?;
+        suggestions::advice(command, &path, word)
+    });
+    message.extend(advice.map_or(tips, |advice| vec![advice]));
     message.push(format!("see `{path} --help`"));
     message.join("; ")
 }
@@ -57,9 +72,32 @@ mod tests {
         let rendered = "error: the following required arguments were not provided:\n  --size <SIZE>\n\n\
                         Usage: pflex volume create --size <SIZE> <NAME>\n\nFor more information, try '--help'.\n";
         assert_eq!(
-            line(rendered),
+            line(rendered, None),
             "error: the following required arguments were not provided: --size <SIZE>; see `pflex volume create --help`"
         );
+    }
+
+    #[test]
+    fn the_words_of_other_systems_lead_to_ours() {
+        let error = |typed: &str| {
+            let words = ["pflex"].into_iter().chain(typed.split(' '));
+            describe(&crate::cli::command().try_get_matches_from(words).unwrap_err())
+        };
+        for (typed, advice) in [
+            ("server list", "`pflex sds`"),
+            ("client list", "`pflex sdc`"),
+            ("disk list", "`pflex device`"),
+            ("console", "login link"),
+            ("logs", "journalctl"),
+            ("pool create p --replicas 3", "`--copies`"),
+            ("volume info db", "`pflex volume show`"),
+            ("snapshot rollback db@a", "`pflex snapshot restore`"),
+            ("volume list --json", "`-o json`"),
+        ] {
+            let line = error(typed);
+            assert!(line.contains(advice) && !line.contains("similar") && !line.contains("-- --"), "{typed}: {line}");
+        }
+        assert!(!error("volume list --replicas 3").contains("--copies"), "that command has no such flag");
     }
 
     #[test]
@@ -67,7 +105,7 @@ mod tests {
         let rendered = "error: unrecognized subcommand 'volum'\n\n  tip: a similar subcommand exists: 'volume'\n\n\
                         Usage: pflex [OPTIONS] <COMMAND>\n\nFor more information, try '--help'.\n";
         assert_eq!(
-            line(rendered),
+            line(rendered, None),
             "error: unrecognized subcommand 'volum'; a similar subcommand exists: 'volume'; see `pflex --help`"
         );
     }
