@@ -30,7 +30,7 @@ impl feature::Causes {
                 _ if subject != noun && subject != "snapshot" => {}
                 "delete" | "remove" => return Some((object, event)),
                 // The name was taken again, by an object that has since been renamed.
-                "create" | "clone" | "rename" | "undelete" => return None,
+                "create" | "clone" | "rename" | "restore" => return None,
                 _ => {}
             }
         }
