@@ -39,6 +39,7 @@ pflex_proto::spelled! {
         Active = "active",
         Alive = "alive",
         BeingDrained = "being drained",
+        BeingRemoved = "being removed",
         ComponentActive = "ACTIVE",
         ComponentDown = "DOWN",
         ComponentStale = "STALE",

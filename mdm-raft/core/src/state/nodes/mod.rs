@@ -23,6 +23,7 @@ use crate::{
         Body,
         proto::{self, change_node::Change},
     },
+    health::ObjectState,
     quorum::{Member, Quorum},
 };
 
@@ -161,6 +162,18 @@ impl feature::Nodes {
         let unregistered = Registration::default();
         let groups = grouping::group(self.sightings(quorum, &unregistered));
         groups.into_iter().map(|group| self.node_of(quorum, group)).collect()
+    }
+
+    /// Sums up a node's chore, daemons and devices.
+    pub fn state_of(&self, node: &Node) -> ObjectState {
+        let mut devices = node.daemons_of(Kind::Sds).flat_map(|sds| self.devices_of(SdsId(sds.id as u32)));
+        match node.daemons.iter().filter(|daemon| daemon.is_active).count() {
+            _ if node.chore_kind() == Some(ChoreKind::Removal) => ObjectState::BeingRemoved,
+            _ if node.is_in_maintenance => ObjectState::InMaintenance,
+            0 => ObjectState::ComponentDown,
+            active if active < node.daemons.len() || devices.any(|device| !device.alive) => ObjectState::Degraded,
+            _ => ObjectState::ComponentActive,
+        }
     }
 
     fn node_of(&self, quorum: &Quorum, group: Group<'_>) -> Node {

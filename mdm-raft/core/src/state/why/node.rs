@@ -4,11 +4,11 @@ use pflex_proto::ids::SdsId;
 
 use super::{Explanation, cause, noun_and_name};
 use crate::{
-    health::{Finding, Noun, Object, ObjectState},
+    health::{Finding, Noun, Object},
     quorum::Quorum,
     state::{
         Daemon, Node, feature,
-        model::{Device, Kind},
+        model::{ChoreKind, Device, Kind},
     },
 };
 
@@ -35,15 +35,10 @@ impl feature::Causes {
 
     fn why_node(&self, node: &Node) -> Explanation {
         let devices = || node.daemons_of(Kind::Sds).flat_map(|daemon| self.devices_of_daemon(daemon));
-        let active = node.daemons.iter().filter(|daemon| daemon.is_active).count();
-        let state = match active {
-            _ if node.is_in_maintenance => ObjectState::InMaintenance,
-            0 => ObjectState::ComponentDown,
-            _ if active < node.daemons.len() || devices().any(|device| !device.alive) => ObjectState::Degraded,
-            _ => ObjectState::ComponentActive,
-        };
+        let state = self.nodes().state_of(node);
         let mut causes = Vec::new();
-        if node.is_in_maintenance {
+        // Other chores end by themselves, and their findings say where they stand.
+        if node.is_in_maintenance && node.chore_kind().is_none_or(|kind| kind == ChoreKind::Turn) {
             let exit = format!("pflex node maintenance exit {}", node.name);
             causes.push(cause(format!("it has been given its turn to stop; end that with `{exit}`")));
         }

@@ -240,20 +240,12 @@ fn row(scene: &Scene<'_>, node: &Node) -> pb::NodeRow {
     let Scene { state, quorum, .. } = scene;
     let devices = node.daemons_of(Kind::Sds).flat_map(|sds| state.devices_of(SdsId(sds.id as u32)));
     let devices: Vec<_> = devices.map(convert::device).collect();
-    let active = node.daemons.iter().filter(|daemon| daemon.is_active).count();
-    let word = match active {
-        _ if node.chore_kind() == Some(ChoreKind::Removal) => "being removed",
-        _ if node.is_in_maintenance => "in maintenance",
-        0 => "down",
-        _ if active < node.daemons.len() || devices.iter().any(|device| !device.alive) => "degraded",
-        _ => "active",
-    };
     pb::NodeRow {
         name: node.name.clone(),
         address: node.address.clone(),
         host_name: node.host_name.clone(),
         networks: node.networks.clone(),
-        state: word.to_owned(),
+        state: state.nodes().state_of(node).as_str().to_lowercase(),
         fault_set: node.fault_set.and_then(|id| state.fault_set(id)).map(|set| set.name.clone()).unwrap_or_default(),
         witness: quorum.members.iter().any(|member| member.is_witness && node.runs(member.id)),
         daemons: node.daemons.iter().map(|daemon| daemon_message(quorum, daemon)).collect(),
