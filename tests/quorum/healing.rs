@@ -43,7 +43,10 @@ fn two_spares_carry_the_cluster_through_the_loss_of_three_leaders() {
     let [spare, _] = eventually("two spares are up", || <[String; 2]>::try_from(mdms(&cluster, "spare")).ok());
     cluster.expect(0, "settings set mdm.replace_after_ms=0");
     let [voter, _] = followers(&cluster);
-    cluster.expect(0, &format!("mdm replace {voter} {spare}"));
+    cluster.expect(4, &format!("mdm replace {spare} {voter}"));
+    for _ in 0..2 {
+        cluster.expect(0, &format!("mdm replace {voter} {spare}"));
+    }
     assert!(!cluster.expect(0, "mdm list").contains(&voter));
     wait_for_event(&cluster, "cluster.members", "replaced MDM");
 }

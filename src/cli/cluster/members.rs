@@ -43,14 +43,11 @@ pub(in crate::cli) struct Addresses {
 impl Addresses {
     pub(super) async fn request(&self, session: &Session, id: u64, spare: bool) -> Result<AddNodeRequest, Failure> {
         let status = fetch_status(session, Freshness::Linearizable).await?;
-        let known = status
-            .members
-            .into_iter()
-            .find(|member| member.id == id && member.spare)
-            .and_then(|member| member.addresses);
+        // A spare is a voter by the time that the command is repeated.
+        let known = status.members.into_iter().find(|member| member.id == id).and_then(|member| member.addresses);
         let api_address = self.api.as_ref().map(ToString::to_string).or(known.map(|known| known.api));
         let api_address = api_address.ok_or_else(|| {
-            Failure::new(Exit::Usage, format!("MDM {id} is not a spare")).remedy("give its API address")
+            Failure::new(Exit::Usage, format!("MDM {id} is not a member yet")).remedy("give its API address")
         })?;
         let raft_address = self.raft.as_ref().map(ToString::to_string).unwrap_or_default();
         Ok(AddNodeRequest { id, api_address, raft_address, spare, if_not_member: false, moves: false })

@@ -130,6 +130,7 @@ impl Body {
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("flatten.")) => {
                 FLATTEN_VERSION
             }
+            Self::RecordMdms(record) if record.replaced != 0 => CONTENT_CHECKS_VERSION,
             Self::RecordMdms(record) if !record.spares.is_empty() => SPARES_VERSION,
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("mdm.")) => {
                 SPARES_VERSION

@@ -177,12 +177,7 @@ async fn a_removed_member_cannot_take_over_a_group_with_a_leader() {
     let authority =
         proto::MakeAuthority { certificate: "PEM".into(), key: vec![6; 32], generation: 1, between: String::new() };
     cluster.propose(Command::internal(0, Body::MakeAuthority(authority))).await;
-    let record = proto::RecordMdms {
-        spares: Vec::new(),
-        stores: Vec::new(),
-        removed: vec![removed.node.get()],
-        what: "removed".into(),
-    };
+    let record = proto::RecordMdms { removed: vec![removed.node.get()], what: "removed".into(), ..Default::default() };
     cluster.propose(Command::internal(0, Body::RecordMdms(record))).await;
     cluster.propose(domain("after")).await;
     cluster.wait_for_domain("after").await;

@@ -103,10 +103,14 @@ async fn a_spare_takes_the_vote_of_a_removed_member_unless_the_group_is_to_shrin
     let [leader, first, second] = cluster.roles().await;
     let refused = cluster.replace(first, second, &cluster.api_of(second)).await.unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::Precondition), "a voter cannot replace a voter: {refused}");
+    let refused = cluster.replace(9, second, &cluster.api_of(second)).await.unwrap_err();
+    assert_eq!(refused.reason(), Some(Reason::NotFound), "MDM 9 never existed: {refused}");
     cluster.add_spare(4).await;
     cluster.add_spare(5).await;
 
     cluster.stop_member(first).await;
+    let refused = cluster.replace(first, second, &cluster.api_of(second)).await.unwrap_err();
+    assert!(refused.to_string().contains("has a vote already"), "nor one that is down: {refused}");
     cluster.remove(first, false).await.unwrap();
     assert_eq!(cluster.voters().await, [leader, second, 4].into());
 

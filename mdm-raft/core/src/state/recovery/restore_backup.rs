@@ -391,6 +391,7 @@ impl State {
         // The restored cluster's new Raft group reuses MDM ids, so forget which ones were removed.
         self.config.remove(ConfigKey::RemovedMdms);
         self.config.remove(ConfigKey::SpareMdms);
+        self.config.remove(ConfigKey::MdmSuccessors);
         self.config.remove(ConfigKey::MdmHosts);
         self.nodes_mut().forget_chores_and_mdms();
         // The terms hold only within a generation. The leader makes new ones once the recovery has ended.

@@ -45,6 +45,8 @@ pub enum ConfigRow {
     RemovedMdms(BTreeSet<MdmId>),
     /// MDMs that are spares whenever they have no vote.
     SpareMdms(BTreeSet<MdmId>),
+    /// The new MDM of each unfinished replacement, by the old one.
+    MdmSuccessors(BTreeMap<MdmId, MdmId>),
     /// What operators have said about the hosts of MDMs.
     MdmHosts(BTreeMap<MdmId, MdmHost>),
     /// The networks of the NVMe hosts that operators may create.
@@ -73,6 +75,7 @@ pflex_proto::spelled! {
         MdmStores = "mdm-stores",
         RemovedMdms = "removed-mdms",
         SpareMdms = "spare-mdms",
+        MdmSuccessors = "mdm-successors",
         MdmHosts = "mdm-hosts",
         HostPolicy = "host-policy",
         RemovedHosts = "removed-hosts",
@@ -105,6 +108,7 @@ impl Row for ConfigRow {
             Self::MdmStores(_) => ConfigKey::MdmStores,
             Self::RemovedMdms(_) => ConfigKey::RemovedMdms,
             Self::SpareMdms(_) => ConfigKey::SpareMdms,
+            Self::MdmSuccessors(_) => ConfigKey::MdmSuccessors,
             Self::MdmHosts(_) => ConfigKey::MdmHosts,
             Self::HostPolicy(_) => ConfigKey::HostPolicy,
             Self::RemovedHosts(_) => ConfigKey::RemovedHosts,
@@ -170,6 +174,10 @@ impl Row for ConfigRow {
             }
             Self::SpareMdms(spares) => {
                 encode_value(&proto::SpareMdms { ids: spares.iter().copied().map(MdmId::get).collect() })
+            }
+            Self::MdmSuccessors(successors) => {
+                let successors = successors.iter().map(|(old, new)| (old.get(), new.get()));
+                encode_value(&proto::MdmSuccessors { successors: successors.collect() })
             }
             Self::MdmHosts(hosts) => {
                 encode_value(&proto::MdmHosts { mdms: hosts.iter().map(|(id, host)| (id.get(), *host)).collect() })
@@ -270,6 +278,10 @@ impl Row for ConfigRow {
             ConfigKey::SpareMdms => {
                 let row: proto::SpareMdms = decode_value(value)?;
                 Self::SpareMdms(row.ids.into_iter().map(MdmId).collect())
+            }
+            ConfigKey::MdmSuccessors => {
+                let row: proto::MdmSuccessors = decode_value(value)?;
+                Self::MdmSuccessors(row.successors.into_iter().map(|(old, new)| (MdmId(old), MdmId(new))).collect())
             }
             ConfigKey::MdmHosts => {
                 let row: proto::MdmHosts = decode_value(value)?;

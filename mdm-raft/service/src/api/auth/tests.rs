@@ -142,10 +142,10 @@ impl Secured {
         let stores = vec![proto::MdmStore { id: 3, store: vec![3; 16] }];
         let removed = if removed { vec![3] } else { Vec::new() };
         self.apply(Body::RecordMdms(proto::RecordMdms {
-            spares: Vec::new(),
             stores,
             removed,
             what: "mdm 3 came or went".into(),
+            ..Default::default()
         }))
         .await;
     }

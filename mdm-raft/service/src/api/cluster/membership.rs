@@ -2,7 +2,7 @@
 //!
 //! A change outlasts one request, because a new member first catches up as a learner and only then votes. Each call
 //! therefore takes one step and reports progress, and the caller repeats it until done. All durable progress is in the
-//! Raft membership, so any leader can continue, and a lost reply is harmless.
+//! Raft log, so any leader can continue, and a lost reply is harmless.
 //!
 //! The leader never removes itself: it transfers leadership first, and the next call goes to its successor.
 
@@ -202,7 +202,32 @@ impl Membership {
             let what = format!("MDM {id} must be replaced under a new id; run `pflex cluster replace-node {old} NEW`");
             return Err(grpc_error_status::status(Reason::Invalid, what));
         }
-        self.replace(call, &self.mdm.group().status(), old, new).await
+        let group = self.mdm.group().status();
+        if is_voter(&group, id) && group.members.contains_key(&old) && !self.is_replacing(&group, old, id) {
+            return Err(precondition_error(format!(
+                "MDM {id} has a vote already; name a spare or a new MDM, or use `pflex mdm remove mdm{old}`"
+            )));
+        }
+        self.replace(call, &group, old, new).await
+    }
+
+    /// Whether the voter `new` has got its vote in the place of the member `old`.
+    fn is_replacing(&self, group: &GroupStatus, old: MdmId, new: MdmId) -> bool {
+        self.mdm.read_local(|state| {
+            // Expires after 0.7: beside 0.6.0 nothing is recorded, so every state that a replacement passes must do.
+            let may_be_unrecorded = !state.has_content_checks() && (!is_voter(group, old) || voters(group).len() == 2);
+            may_be_unrecorded || state.admin().mdm_successors().get(&old) == Some(&new)
+        })
+    }
+
+    /// Precedes the change of the voters, so that any leader accepts the repeated request.
+    async fn record_successor(&self, call: &Call, group: &GroupStatus, old: MdmId, new: MdmId) -> Result<(), Status> {
+        if !self.mdm.read_local(|state| state.has_content_checks()) {
+            return Ok(());
+        }
+        let what = format!("MDM {new} is taking the place of MDM {old}");
+        let record = proto::RecordMdms { replaced: old.get(), successor: new.get(), what, ..Default::default() };
+        self.record_members(call, group, None, record).await
     }
 
     /// Records the new addresses of a member, which must answer there with its own store.
@@ -256,7 +281,7 @@ impl Membership {
         let spares = self.mdm.members().spares(group);
         // A repeated call finds only the new member.
         let was_member = self.mdm.read_local(|state| state.mdm_stores().contains_key(&old));
-        if !(group.members.contains_key(&old) || is_voter(group, id) || (was_member && spares.contains(&id))) {
+        if !(group.members.contains_key(&old) || (was_member && (is_voter(group, id) || spares.contains(&id)))) {
             let what = format!("MDM {old} is not a member; `pflex mdm list` shows the members");
             return Err(grpc_error_status::status(Reason::NotFound, what));
         }
@@ -277,6 +302,7 @@ impl Membership {
             if remaining.is_empty() {
                 let both = [old, id].into();
                 self.mdm.members().require_new_voter(id, &both).await?;
+                self.record_successor(call, group, old, id).await?;
                 self.change_voters(call, both).await?;
                 return Ok(progress_reply(group, format!("MDM {id} is a voting member alongside MDM {old}"), 0));
             }
@@ -287,6 +313,7 @@ impl Membership {
         if target != voters(group) {
             self.mdm.members().require_new_voter(id, &target).await?;
             self.mdm.members().require_strength(id, &target).await?;
+            self.record_successor(call, group, old, id).await?;
             self.change_voters(call, target).await?;
         }
         if group.members.contains_key(&old) {

@@ -1,6 +1,6 @@
 //! Records the MDMs' leaderships and membership.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pflex_base::display::format_ms;
 use pflex_proto::{
@@ -75,6 +75,7 @@ impl feature::Admin {
         if spares != self.spare_mdms() {
             self.put(ConfigRow::SpareMdms(spares));
         }
+        self.update_successors(record);
         // A voter that was a spare before changes no row when it becomes one again.
         if !record.spares.is_empty() {
             self.audit_mut().put_event(context, Self::record_mdms_event(record));
@@ -97,6 +98,27 @@ impl feature::Admin {
         match self.config.get(ConfigKey::SpareMdms) {
             Some(ConfigRow::SpareMdms(spares)) => spares.clone(),
             _ => BTreeSet::new(),
+        }
+    }
+
+    /// Returns the new MDM of each unfinished replacement, by the old one. The Raft membership does not show whether a
+    /// voter has got its vote in another's place.
+    pub fn mdm_successors(&self) -> BTreeMap<MdmId, MdmId> {
+        match self.config.get(ConfigKey::MdmSuccessors) {
+            Some(ConfigRow::MdmSuccessors(successors)) => successors.clone(),
+            _ => BTreeMap::new(),
+        }
+    }
+
+    fn update_successors(&mut self, record: &proto::RecordMdms) {
+        let mut successors = self.mdm_successors();
+        let old = MdmId(record.replaced);
+        if record.replaced != 0 && self.mdm_stores().contains_key(&old) {
+            successors.insert(old, MdmId(record.successor));
+        }
+        successors.retain(|old, new| !record.removed.contains(&old.get()) && !record.removed.contains(&new.get()));
+        if successors != self.mdm_successors() {
+            self.put(ConfigRow::MdmSuccessors(successors));
         }
     }
 

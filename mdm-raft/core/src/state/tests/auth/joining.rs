@@ -1,6 +1,7 @@
 //! Tests of join tokens and the cluster's certificate authorities (CAs).
 
 use pflex_base::certificate::ProcessRole;
+use pflex_proto::ids::MdmId;
 
 use crate::{
     backup,
@@ -156,10 +157,10 @@ fn a_removed_mdm_is_rejected_until_it_is_added_again() {
     let record = |removed: &[u64]| {
         let stores = vec![proto::MdmStore { id: 4, store: vec![1; 16] }];
         Body::RecordMdms(proto::RecordMdms {
-            spares: Vec::new(),
             stores,
             removed: removed.to_vec(),
             what: "members".into(),
+            ..Default::default()
         })
     };
     world.ok(record(&[4]));
@@ -267,4 +268,18 @@ fn deleting_a_join_token_is_audited() {
     let before = world.state.revision();
     world.ok(Body::DeleteJoinToken(proto::DeleteJoinToken { id }));
     assert_eq!(world.state.events_after(before).next().unwrap().kind, "join-token.delete");
+}
+
+#[test]
+fn a_replacement_is_recorded_until_one_of_its_mdms_is_removed() {
+    let store = |id: u8| proto::MdmStore { id: id.into(), store: vec![id; 16] };
+    let begin = proto::RecordMdms { stores: vec![store(1), store(2)], replaced: 1, successor: 2, ..Default::default() };
+    assert_eq!(Body::RecordMdms(begin.clone()).since(), crate::command::CONTENT_CHECKS_VERSION);
+    for removed in [1, 2] {
+        let mut world = secured();
+        world.ok(Body::RecordMdms(begin.clone()));
+        assert_eq!(Vec::from_iter(world.reloaded().admin().mdm_successors()), [(MdmId(1), MdmId(2))]);
+        world.ok(Body::RecordMdms(proto::RecordMdms { removed: vec![removed], ..Default::default() }));
+        assert!(world.state.admin().mdm_successors().is_empty());
+    }
 }
