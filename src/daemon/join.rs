@@ -30,7 +30,7 @@ use toml::{Table, Value};
 use uuid::Uuid;
 
 use super::{
-    Certificates, DaemonArgs, Role,
+    Certificates, DaemonArgs, DiskCatalog, Role,
     join_flags::{self, JoinFlags},
     set_certificate_dir,
 };
@@ -178,7 +178,7 @@ pub(super) fn join_if_needed(
         make_private(&dir)?;
         check_flags(part, &args, join, devices)?;
         let joining = Enrollment { part, dir: &dir, target: &invitation };
-        let (reply, certificates) = joining.join(join.address.as_deref(), join.name.clone())?;
+        let (reply, certificates) = joining.join(join.address.as_deref(), join.name.clone(), &devices.device)?;
         let host = join.address.clone().map_or_else(|| invitation.own_address(), Ok)?;
         let mut table = joining.configuration(&reply, &host, devices)?;
         if let Some(Value::Table(section)) = table.get_mut("join").filter(|_| join.spare) {
@@ -222,11 +222,19 @@ struct Enrollment<'a> {
 impl Enrollment<'_> {
     /// Sends the join request to an MDM. A retry reuses the private key of the interrupted run, for which the join
     /// token remains valid.
-    fn join(&self, address: Option<&str>, name: Option<String>) -> Result<(JoinReply, Certificates), Failure> {
+    fn join(
+        &self,
+        address: Option<&str>,
+        name: Option<String>,
+        disks: &[PathBuf],
+    ) -> Result<(JoinReply, Certificates), Failure> {
         let certificates = Certificates::in_data_dir(self.dir);
         let key = certificates.load_or_create_key()?;
         if let Some(host) = address {
             certificates.save_host(host.trim_start_matches('[').trim_end_matches(']'))?;
+        }
+        if let Some(catalog) = DiskCatalog::newest(disks) {
+            catalog.offer(self.target, key.public_key_raw())?;
         }
         let store = (self.part == Role::Mdm).then(|| store_uuid_from_key(&key));
         let request = JoinRequest {

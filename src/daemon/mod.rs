@@ -7,6 +7,7 @@ mod attachd;
 mod config;
 pub(crate) mod config_check;
 mod config_keys;
+mod disk_catalog;
 mod exit_status;
 mod io_flusher;
 mod join;
@@ -34,6 +35,7 @@ use crate::{
 };
 pub(crate) use attachd::{AttachdArgs, attachd};
 pub(crate) use config::{PID_FILE, Settings, set_certificate_dir};
+pub(crate) use disk_catalog::DiskCatalog;
 use exit_status::fatal_error;
 use join::{DeviceArgs, JoinArgs};
 pub(crate) use join::{JoinTarget, device_entry, make_private};

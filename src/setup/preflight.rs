@@ -170,15 +170,13 @@ pub(super) fn ask_leader(
     (role, host, name): (Role, &str, &str),
 ) -> Result<CheckJoinReply, Failure> {
     let listeners = bind_ports(role, host)?;
-    // The key of an interrupted join may already have a token of the invitation.
-    let certificates = Certificates::in_data_dir(&installation.data_dir(role));
-    let key = certificates.dir().join(SERVER_KEY).exists().then(|| certificates.load_or_create_key()).transpose()?;
     let request = CheckJoinRequest {
         token: target.secret(),
         kind: role.kind().into(),
         name: name.to_owned(),
-        public_key: key.map(|key| key.public_key_raw().to_vec()).unwrap_or_default(),
+        public_key: interrupted_key(installation, role)?,
         addresses: endpoints(role, host).map(|endpoint| endpoint.to_string()).collect(),
+        catalog: None,
     };
     let asked_ms = wall_ms();
     let call = || target.call("join the cluster", CHECK_TIMEOUTS, rpc::Joining::check_join, &request);
@@ -190,6 +188,13 @@ pub(super) fn ask_leader(
             .remedy("open these ports in the firewall, or give an --address that other hosts can reach"));
     }
     Ok(reply)
+}
+
+/// Returns the public key of an interrupted join, which may already have a token of the invitation; else nothing.
+pub(super) fn interrupted_key(installation: &Installation, role: Role) -> Result<Vec<u8>, Failure> {
+    let certificates = Certificates::in_data_dir(&installation.data_dir(role));
+    let key = certificates.dir().join(SERVER_KEY).exists().then(|| certificates.load_or_create_key()).transpose()?;
+    Ok(key.map(|key| key.public_key_raw().to_vec()).unwrap_or_default())
 }
 
 /// Closes each connection at once. After a reinstallation, the cluster's calls to the former daemons would otherwise fill

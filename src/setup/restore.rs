@@ -8,7 +8,6 @@ use std::{
 
 use pflex_common::net::{Dial as _, Endpoint};
 use pflex_proto::{ids::ClusterId, pb::ClusterMap};
-use pflex_sds::daemon::read_device_catalog;
 
 use super::{block_on, disks::survey, installation::Installation};
 use crate::{
@@ -20,7 +19,7 @@ use crate::{
         session::{Freshness, Session},
         status::fetch_status,
     },
-    daemon::join_flags::is_disk,
+    daemon::{DiskCatalog, join_flags::is_disk},
 };
 
 /// Covers one lost SYN.
@@ -33,19 +32,17 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Chooses among the disks, and fails if a server of its cluster still runs. Changes nothing.
+    /// Chooses the disk with the newest catalog, and fails if a server of its cluster still runs. Changes nothing.
     pub(super) fn find(disks: &[PathBuf]) -> Result<Self, Failure> {
-        let mut failure = Failure::new(Exit::Conflict, "--restore: no --device holds data of a cluster");
-        for (path, device) in disks.iter().filter_map(|path| Some((path, survey::device_on(path)?))) {
-            match read_device_catalog(path) {
-                Ok((catalog, _)) => {
-                    block_on(check_all_down(&catalog))?;
-                    return Ok(Self { path: path.clone(), cluster: device.cluster });
-                }
-                Err(error) => failure = Failure::new(Exit::Conflict, format!("--restore: {error}")),
-            }
-        }
-        Err(failure)
+        let refused = |why: &dyn std::fmt::Display| Failure::new(Exit::Conflict, format!("--restore: {why}"));
+        let Some(catalog) = DiskCatalog::newest(disks) else {
+            let mut used = disks.iter().filter(|path| survey::device_on(path).is_some());
+            let error = used.find_map(|path| DiskCatalog::read(path).err());
+            return Err(error.map_or_else(|| refused(&"no --device holds data of a cluster"), |error| refused(&error)));
+        };
+        let cluster = ClusterId::from_slice(&catalog.map.cluster_id).map_err(|error| refused(&error))?;
+        block_on(check_all_down(&catalog.map))?;
+        Ok(Self { path: catalog.disk, cluster })
     }
 
     /// Creates the store and the configuration of an MDM at `address`.
@@ -90,11 +87,6 @@ fn remove_all_in(dir: &Path, last: &Path) -> io::Result<()> {
         }
     }
     fs::remove_file(last)
-}
-
-/// Returns the name of the server that last used one of these disks.
-pub(super) fn former_server(disks: &[PathBuf]) -> Option<String> {
-    disks.iter().find_map(|path| Some(read_device_catalog(path).ok()?.1))
 }
 
 /// A restore beside a running cluster would take this host's disks from it for good (safety rule S39).

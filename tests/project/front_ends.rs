@@ -13,12 +13,12 @@ const FRONT_ENDS: [&str; 3] = ["src", "mgmt/src", "frontends/csi/src"];
 const READING_VERBS: [&str; 5] = ["list", "show", "get_", "plan_", "preview_"];
 /// The other methods that change nothing. A whole service ends with its dot.
 const READS: &str = "Cluster.backup Cluster.identify Cluster.status Discovery.topology Insight.events Insight.limits \
-    Insight.links Insight.settings Insight.why Joining.authorities Joining.check_join Lists. SdcManagement. \
+    Insight.links Insight.settings Insight.why Joining.authorities Lists. SdcManagement. \
     SdsManagement. Snapshots.usage Tokens.audit Users.who_am_i Vitals.";
 /// What a process does for itself or on its host: its login, its own enrolment, its heartbeat, and calls to other
 /// daemons than the MDM.
-const NO_ADMINISTRATION: &str = "Alerts.exchange Discovery.register Joining.join Liveness.report Process. \
-    SdcAttachments. Users.create_login_code Users.login Users.logout Users.refresh";
+const NO_ADMINISTRATION: &str = "Alerts.exchange Discovery.register Joining.check_join Joining.join \
+    Liveness.report Process. SdcAttachments. Users.create_login_code Users.login Users.logout Users.refresh";
 /// The scan must find at least this many changing methods, so that it cannot pass vacuously.
 const MIN_METHODS: usize = 100;
 

@@ -11,18 +11,19 @@ has_nodes() { [ "$(nodes)" = "$1" ]; }
 
 expect 4 "no --device holds data" restore 1
 expect 0 "^password" setup 1 init --address 10.99.0.1 --device 1/disk "${size[@]}"
-for n in 2 3; do
-  invite
-  expect 0 "this host runs" join $n --device $n/disk "${size[@]}" --no-console
-done
-await pflex 1 status --check
-pflex 1 volume create db --size 16MiB >output
+add() { invite && expect 0 "this host runs" join "$1" --device "$1/disk" "${size[@]}" --no-console; }
+add 2
+await pflex 1 volume create db --size 16MiB --if-not-exists
+# The restore begins on a disk that knows neither host 3 nor the data.
+await grep -aq debian-2 2/disk
+reinstall 2
+await holds 'any(.state != "active")' node list
+add 3
 pflex 1 volume map db debian-3 --wait --timeout 60s >output
 io write -P 7 0 16M >output
-await grep -aq debian-3 2/disk
-before=$(nodes)
+await grep -aq debian-3 3/disk
+before=$(nodes | jq -c 'map(.[2] = "active")')
 
-reinstall 2
 expect 4 "server debian.* still runs" restore 2
 reinstall 1
 reinstall 3
@@ -31,6 +32,7 @@ for _ in 1 2; do expect 0 "end-recovery" restore 2; done
 pflex 2 setup invite --hosts 1 >invitation 2>output
 on 4 hostname debian
 expect 4 "awaits a host named debian" join 4
+expect 4 "still waits for servers" join 4 --name app
 for n in 3 1; do
   pflex 2 setup invite --hosts 1 >invitation 2>output
   expect 0 "takes its place" join $n --device $n/disk --no-console

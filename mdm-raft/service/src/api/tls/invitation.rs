@@ -146,6 +146,10 @@ impl JoiningService {
         let token =
             self.admitting_token(call, &self.parse_join_secret(call, &request.token)?, role, &request.public_key)?;
         self.mdm.signer()?;
+        if let Some(offer) = request.catalog.filter(|_| role == ProcessRole::Sds) {
+            let catalog = Some(self.take_disk_catalog(call, request.name, offer).await?);
+            return Ok(pb::CheckJoinReply { catalog, ..pb::CheckJoinReply::default() });
+        }
         let endpoints = daemon_endpoints(&request.addresses).ok_or_else(|| {
             invalid(&format!("give up to {MAX_ADDRESSES} addresses as HOST:PORT, with one host and default ports"))
         })?;
@@ -163,6 +167,7 @@ impl JoiningService {
             self.mdm.read_local(|state| Some(sharing(state, token.hash).find(of_server)?.fault_set.clone()));
         let fault_set = fault_set.filter(|set| !set.is_empty()).or_else(|| self.fault_set_at(host?));
         let fault_set = fault_set.unwrap_or_default();
+        let is_new = matches!(role, ProcessRole::Sds | ProcessRole::Sdc) && !is_taken && token.used.is_none();
         Ok(pb::CheckJoinReply {
             wall_ms: wall_ms(),
             name_taken: is_taken && token.used.is_none() && token.name.is_empty() && !takes_over,
@@ -172,6 +177,8 @@ impl JoiningService {
             takes_over,
             holder_has_no_address: takes_over && self.mdm.read_local(has_no_address),
             fault_set,
+            catalog: None,
+            name_may_return: is_new && self.mdm.read_local(|state| state.recovery().awaits_catalogs()),
         })
     }
 

@@ -366,8 +366,8 @@ impl feature::Recovery {
                 names => format!(", and these volumes have data nowhere else: {}", listed(names)),
             };
             let what = format!(
-                "{} since the restore{volumes}; start the missing servers, or continue without the missing \
-                     devices with {} (devices that have reported still count)",
+                "{} since the restore{volumes}; start the missing servers, or join their reinstalled hosts; only \
+                     if their disks are lost for good, continue with {} (devices that have reported still count)",
                 missing.join(", "),
                 without.join(" ")
             );

@@ -29,7 +29,7 @@ use crate::{
     },
 };
 
-fn catalog(state: &State) -> pb::ClusterMap {
+pub(super) fn catalog(state: &State) -> pb::ClusterMap {
     full_map(state, state.revision())
 }
 
@@ -86,7 +86,7 @@ pub(crate) fn without_backup(lost: &World) -> World {
 
 /// Asserts that volumes, pools and servers match the lost cluster, and that every volume shows its last writes.
 #[track_caller]
-fn assert_same(world: &World, lost: &World) {
+pub(super) fn assert_same(world: &World, lost: &World) {
     let seen = |state: &State| {
         let volume = |it: &Volume| {
             let mappings: Vec<_> = state.mappings_of(it.id).cloned().collect();
@@ -400,6 +400,7 @@ fn a_removed_server_sends_no_catalog_once_a_newer_one_is_known() {
     assert_eq!(world.refused(parts(&world, 3, &forged).remove(0)), ErrorCode::Invalid);
     upload(&mut world, 1, &catalog(&before.state));
     assert_eq!([3, 5].map(|id| world.state.recovery().may_be_newer_than_backup(id.into())), [false, true]);
+    assert_eq!([2, 3, 5].map(|id| world.state.recovery().accepts_catalog_of(id.into())), [true, false, true]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod abandoned;
 pub(super) mod catalogs;
 pub(super) mod in_sync;
 pub(super) mod leadership_history;
+mod reinstalled;
 mod survivor;
 pub(super) mod trees;
 

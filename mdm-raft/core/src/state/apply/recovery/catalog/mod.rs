@@ -103,6 +103,18 @@ impl feature::Recovery {
             && (self.is_recovering() || (predates_restore && self.devices.values().any(|device| device.awaited)))
     }
 
+    /// Returns whether the catalog on a disk of this server counts. That of a removed server does not.
+    pub fn accepts_catalog_of(&self, sds: SdsId) -> bool {
+        self.catalog_recovery().is_some() && (self.sds.contains(sds) || self.may_be_newer_than_backup(sds))
+    }
+
+    /// Returns whether a cluster without a backup still waits for servers, whose catalogs may have more names.
+    pub fn awaits_catalogs(&self) -> bool {
+        self.is_recovering()
+            && self.catalog_recovery().is_some_and(|recovery| recovery.without_backup)
+            && !self.awaited_sds().is_empty()
+    }
+
     /// Returns a provisional name for a certificate holder that may be a server added after the backup that the cluster
     /// was restored from.
     pub fn name_of_newer_server(&self, member: &ProcessIdentity) -> Option<String> {

@@ -3,6 +3,8 @@
 //! A run checks all that it can before it changes anything, and keeps no state but the daemons' configurations. So a
 //! repeated run does what is missing: it applies a flag, or fails because a configuration says otherwise.
 
+mod names;
+
 use std::{
     io::{self, IsTerminal as _},
     path::PathBuf,
@@ -17,10 +19,7 @@ use pflex_common::{
     tls_pem_files::CA_CERTIFICATE,
 };
 use pflex_mdm_core::state::limits::MAX_NAME_BYTES;
-use pflex_proto::{
-    ids::ClusterId,
-    pb::{CheckJoinReply, CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy},
-};
+use pflex_proto::pb::{CreateJoinTokenRequest, CreatePoolRequest, ListRequest, WritePolicy};
 use toml::{Table, Value};
 
 use super::{
@@ -46,8 +45,6 @@ use crate::{
 const DEFAULT: &str = "default";
 /// The first host's tokens are used at once.
 const OWN_TOKEN_MS: u64 = 60_000;
-/// The most hosts with one host name, which get the suffixes `-2`, `-3` and so on.
-const MAX_NAMESAKES: u32 = 32;
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct InitArgs {
@@ -240,6 +237,9 @@ pub(super) fn join(args: JoinArgs, options: &Options, trace: Trace) -> Result<()
         missing.retain(|role| *role != Role::Mdm);
     }
     for role in missing {
+        if role == Role::Sdc {
+            name = host.client_name(&target, &address, name)?;
+        }
         while let Err(failure) =
             host.installation.enrol(role, &host.words(role, &address, &name, &devices), Some(&text))
         {
@@ -345,54 +345,6 @@ impl Host {
             }
         }
         Ok(())
-    }
-
-    /// The name given, else that of the server or client that is already set up.
-    fn chosen_name(&self) -> Result<Option<String>, Failure> {
-        let named = self.configured.iter().find(|role| matches!(role, Role::Sds | Role::Sdc));
-        let configured = named.map(|role| self.installation.settings(*role)).transpose()?;
-        Ok(self.args.name.clone().or_else(|| configured?.name()))
-    }
-
-    fn name(&self) -> Result<String, Failure> {
-        let host_name = || name_from(&std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default());
-        Ok(self.chosen_name()?.unwrap_or_else(host_name))
-    }
-
-    /// The name that the disks remember, unless another is chosen.
-    fn former_name(&self) -> Result<Option<String>, Failure> {
-        Ok(if self.chosen_name()?.is_none() { restore::former_server(&self.args.device) } else { None })
-    }
-
-    /// Has the leader check each daemon. Returns the name that this host gets, and the leader's replies.
-    fn ask_leader(
-        &self,
-        target: &JoinTarget,
-        address: &str,
-        roles: &[Role],
-    ) -> Result<(String, Vec<CheckJoinReply>), Failure> {
-        let base = self.name()?;
-        let attempts = if self.chosen_name()?.is_some() { 1 } else { MAX_NAMESAKES };
-        let numbered = (1..=attempts).map(|number| if number == 1 { base.clone() } else { format!("{base}-{number}") });
-        let former = self.former_name()?.map(|name| (name, true));
-        for (name, must_take_over) in former.into_iter().chain(numbered.map(|name| (name, false))) {
-            let ask = |role: &Role| preflight::ask_leader(&self.installation, target, (*role, address, &name));
-            let replies = roles.iter().map(ask).collect::<Result<Vec<_>, _>>()?;
-            if let Some(cluster) = replies.iter().find_map(|reply| ClusterId::from_slice(&reply.cluster_id).ok()) {
-                preflight::check_cluster(&self.known_and_new_devices()?.1, Some(cluster))?;
-            }
-            // Hosts that share a host name would get one another's volumes.
-            if replies.iter().any(|reply| reply.holder_has_no_address) && !must_take_over && attempts > 1 {
-                return Err(Failure::new(Exit::Conflict, format!("the restored cluster awaits a host named {name}"))
-                    .remedy("give this host's former name, or a new one, with --name"));
-            }
-            let takes_over = replies.iter().any(|reply| reply.takes_over);
-            if !replies.iter().any(|reply| reply.name_taken) && (takes_over || !must_take_over) {
-                return Ok((name, replies));
-            }
-        }
-        Err(Failure::new(Exit::Conflict, format!("the cluster already has a server or client named {base}"))
-            .remedy("give another --name"))
     }
 
     /// The arguments with which a daemon joins.
@@ -586,12 +538,4 @@ fn read_invitation(given: Option<&str>) -> Result<String, Failure> {
         }
     }
     Ok(text.trim().to_owned())
-}
-
-/// Derives the name of a server and a client from the first label of a host name.
-fn name_from(host_name: &str) -> String {
-    let label = host_name.trim().split('.').next().unwrap_or_default();
-    // The cut leaves room for a suffix.
-    let name: String = label.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '-').take(48).collect();
-    if name.starts_with(|c: char| c.is_ascii_alphanumeric()) { name } else { format!("host{name}") }
 }
