@@ -11,7 +11,7 @@ use pflex_common::{
     host_addresses::{HostAddress, HostAddresses, NETWORKS},
     net::Endpoint,
 };
-use pflex_proto::pb::AddNodeRequest;
+use pflex_proto::pb::{AddNodeRequest, ClusterMember};
 use toml::{Table, Value};
 
 use super::{DirArg, STARTUP_TIMEOUT, configured, installation::Installation};
@@ -23,7 +23,10 @@ use crate::{
         text_file,
         trace::Trace,
     },
-    connection::session::Session,
+    connection::{
+        session::{Freshness, Session},
+        status::fetch_status,
+    },
     daemon::{config_check, join_flags::check_address},
     steps::members::advance,
 };
@@ -187,9 +190,14 @@ async fn move_mdm(
     has_moved: bool,
     timeout: Duration,
 ) -> Result<(), Failure> {
-    let change = MembershipChange::Add(request);
+    let change = MembershipChange::Add(request.clone());
     let started = Instant::now();
     loop {
+        // The first host's configuration names only its own MDM. That one hears from no leader until it has moved, so
+        // it cannot redirect, but it knows the members. If it does not answer, the next call says why.
+        if let Ok(status) = fetch_status(session, Freshness::Stale).await {
+            session.mdm().learn_members(0, apis_after_move(&status.members, &request)).await;
+        }
         match advance(session, &change).await {
             Ok(_) => return Ok(()),
             // The certificate of an external CA gives no rights.
@@ -210,9 +218,29 @@ async fn move_mdm(
     }
 }
 
+/// Returns the members' API addresses, with the new one of the MDM that moves.
+fn apis_after_move(members: &[ClusterMember], moved: &AddNodeRequest) -> Vec<Endpoint> {
+    let others = members.iter().filter(|member| member.id != moved.id);
+    let others = others.filter_map(|member| Some(&member.addresses.as_ref()?.api));
+    others.chain([&moved.api_address]).filter_map(|api| api.parse().ok()).collect()
+}
+
 #[cfg(test)]
 mod tests {
+    use pflex_proto::pb::Addresses;
+
     use super::*;
+
+    #[test]
+    fn the_leader_is_sought_among_all_members_but_not_at_the_former_address() {
+        let member = |id| {
+            let addresses = Some(Addresses { api: format!("10.0.0.{id}:8001"), ..Addresses::default() });
+            ClusterMember { id, addresses, ..ClusterMember::default() }
+        };
+        let moved = AddNodeRequest { id: 1, api_address: "10.0.0.11:8001".into(), ..AddNodeRequest::default() };
+        let expected = ["10.0.0.2", "10.0.0.3", "10.0.0.11"].map(|host| Endpoint::new(host, 8_001));
+        assert_eq!(apis_after_move(&[1, 2, 3].map(member), &moved), expected);
+    }
 
     #[test]
     fn an_edit_moves_only_this_host_and_keeps_the_comments() {

@@ -54,10 +54,10 @@ ip link set switch up
 await has_no_path_finding
 await pflex 1 status --check
 
-# The first host, with a follower, gets another address and drops its second network. Its MDM keeps its id and vote.
-await pflex 1 mdm transfer-leader mdm2
+# The first host, with the leader, gets another address and drops its second network. Its MDM keeps its id and vote.
+await pflex 1 mdm transfer-leader mdm1
 on 1 sh -c "ip address flush dev eth0; ip address add 10.99.0.11/24 dev eth0; ip link set eth1 down"
-expect 0 "this host is at 10.99.0.11" setup 1 set-address 10.99.0.11
+for _ in 1 2; do expect 0 "this host is at 10.99.0.11" setup 1 set-address 10.99.0.11; done
 await holds 'map("\(.name) \(.address) \(.state)") | any(. == "h1 10.99.0.11 active")' node list
 await pflex 1 status --check
 has_roles "voter voter voter"
