@@ -142,12 +142,13 @@ expect 4 "has shrunk" setup 2 add-disk /dev/sdc
 
 # The server's only disk is gone. The server stays up, and says so.
 old=$(device c id)
+pflex 1 sds rename two renamed >output
 rm -r /dev/sdc /dev/disk/by-id/ata-Model_c /sys/block/sdc
 expect 0 "Model_c of the sds is missing" setup 2 start
 is_reported() { pflex 1 status | grep "the disk is missing"; }
 await is_reported
 expect 4 "the disk is missing" setup 2 add-disk /dev/disk/by-id/ata-Model_c
-expect 0 "is removed" setup 2 replace-disk "$old" /dev/sdd --yes
+expect 0 "device $old is removed" setup 2 replace-disk "$old" /dev/sdd --yes
 expect 0 "devices" on 2 curl -sfk --noproxy '*' https://10.99.0.2:9200/health
 setup 2 start >output 2>&1
 
@@ -164,7 +165,7 @@ moved=$(device d uuid)
 setup 2 stop >output 2>&1
 sed -zi 's|\[\[device\]\]\npath = "[^"]*_d"\n[^[]*||' 2/host/sds/sds.toml
 setup 2 start >output 2>&1
-expect 0 "^has-device two from server two of this cluster" listed 1 d
+expect 0 "^has-device renamed from server renamed of this cluster" listed 1 d
 expect 4 "it is device $(device d id) of its cluster" pflex 1 setup wipe-disk /dev/sdd --yes
 # A project sees no device, which does not mean that the cluster has none.
 pflex 1 project create shop >output 2>&1

@@ -1,5 +1,8 @@
 //! The names of objects.
 
+/// Ends the path of a disk that is gone, if another disk of its server has taken that path.
+pub const ABSENT_SUFFIX: &str = ".absent";
+
 /// Maximum length of a server's or client's name, the same as the MDM's limit.
 const MAX_NAME_BYTES: usize = 63;
 

@@ -87,6 +87,11 @@ pub fn device(device: &Device) -> pb::Device {
     }
 }
 
+/// Like [`device`], for operators: it never has the path of another device.
+pub fn listed_device(state: &State, row: &Device) -> pb::Device {
+    pb::Device { path: state.topology().listed_path(row), ..device(row) }
+}
+
 pub fn sdc(sdc: &Sdc) -> pb::Sdc {
     let addresses = sdc.registration.as_ref().map(|registration| addresses(&registration.addresses));
     let host = sdc.nvme_host.as_ref().map(|host| pb::NvmeRole {

@@ -39,7 +39,7 @@ pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, tr
     server.follow_disks()?;
     block_on(async {
         if let Some(pool) = &pool {
-            check_pool(&server.session(&top.merge(target), trace)?, &server.file.name, pool).await?;
+            check_pool(&server.session(&top.merge(target), trace)?, &server, pool).await?;
         }
         let addition = Addition::check(&server, &disks, device_size, pool.as_deref()).await?;
         addition.apply(&server, options.timeout.unwrap_or(STARTUP_TIMEOUT)).await
@@ -47,15 +47,14 @@ pub(in crate::setup) fn add(args: AddArgs, options: &Options, top: TopTarget, tr
 }
 
 /// Catches a mistyped pool before the disk is formatted.
-async fn check_pool(session: &Session, server: &str, pool: &str) -> Result<(), Failure> {
+async fn check_pool(session: &Session, server: &LocalServer, pool: &str) -> Result<(), Failure> {
     let named = |name: &str| ListRequest { stale: false, name: name.to_owned(), brief: false };
     let fresh = Freshness::Linearizable;
     let pools = mdm_read!(session, &format!("find pool {pool}"), fresh, Admin.list_pools(named(pool)))?.pools;
-    let servers = mdm_read!(session, &format!("find server {server}"), fresh, Admin.list_sds(named(server)))?.sds;
-    let domain = servers.into_iter().find_map(|row| row.sds).map(|sds| sds.domain_id);
-    if !pools.into_iter().filter_map(|row| row.pool).any(|found| found.name == pool && Some(found.domain_id) == domain)
+    let sds = server.row(session).await?.sds.unwrap_or_default();
+    if !pools.into_iter().filter_map(|row| row.pool).any(|found| found.name == pool && found.domain_id == sds.domain_id)
     {
-        let why = format!("the protection domain of server {server} has no pool named {pool}");
+        let why = format!("the protection domain of server {} has no pool named {pool}", sds.name);
         return Err(Failure::new(Exit::NotFound, why).remedy("see `pflex pool list`"));
     }
     Ok(())

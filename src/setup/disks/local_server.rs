@@ -6,12 +6,19 @@ use std::{
 };
 
 use pflex_admin::probe::{self, ProbeResult};
-use pflex_common::net::{Dial as _, Endpoint, TlsContext};
-use pflex_proto::pb::{SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient};
+use pflex_common::{
+    certificate::{LeafCertificate, ProcessRole},
+    net::{Dial as _, Endpoint, TlsContext},
+    tls_pem_files::SERVER_CERTIFICATE,
+};
+use pflex_proto::{
+    ids::DeviceUuid,
+    pb::{SdsRow, SdsStats, SdsStatsRequest, sds_management_client::SdsManagementClient},
+};
 use pflex_sds::daemon::{ConfigFile, DeviceFile, KnownDisks, RELOADS_KEY};
 use toml::Table;
 
-use super::entries;
+use super::{all_servers, entries};
 use crate::{
     args::target::Target,
     base::{
@@ -69,6 +76,35 @@ impl LocalServer {
     /// Returns the entries, with the paths that their disks have now.
     pub(super) fn located(&self) -> Result<Vec<DeviceFile>, Failure> {
         Ok(self.known_disks().locate(&self.settings()?.parse::<ConfigFile>()?.device))
+    }
+
+    /// Returns the raw disks that are there, with their present paths.
+    pub(super) fn present_disks(&self) -> Result<Vec<(DeviceUuid, PathBuf)>, Failure> {
+        Ok(self.known_disks().present(&self.settings()?.parse::<ConfigFile>()?.device))
+    }
+
+    /// Returns the cluster's row of this server. It is found by id, because a renamed server keeps its former name in
+    /// its configuration.
+    pub(super) async fn row(&self, session: &Session) -> Result<SdsRow, Failure> {
+        let id = match self.id_in_certificate() {
+            Some(id) => Some(id),
+            None => self.stats().await.map(|stats| stats.sds_id),
+        };
+        let name = &self.file.name;
+        own_row(all_servers(session).await?, id, name).ok_or_else(|| {
+            let missing = Failure::new(Exit::NotFound, format!("the cluster does not have this host's server {name}"));
+            match id {
+                Some(_) => missing.remedy("see `pflex sds list`"),
+                None => missing.remedy(format!("if it was renamed, first run {}", self.installation.verb("start"))),
+            }
+        })
+    }
+
+    /// The certificate of an external CA has none.
+    fn id_in_certificate(&self) -> Option<u32> {
+        let chain = std::fs::read(self.settings().ok()?.tls_dir()?.join(SERVER_CERTIFICATE)).ok()?;
+        let identity = LeafCertificate::from_pem(&chain)?.identity.filter(|it| it.role == ProcessRole::Sds)?;
+        identity.id.try_into().ok()
     }
 
     /// Writes the present paths of disks that have changed their names to the configuration, so that the former names
@@ -160,5 +196,25 @@ impl LocalServer {
 
     fn endpoint(&self) -> Endpoint {
         self.file.listen_management.as_ref().unwrap_or(&self.file.management).wildcard_to_loopback()
+    }
+}
+
+/// The name counts only for a server whose id is unknown.
+fn own_row(rows: Vec<SdsRow>, id: Option<u32>, name: &str) -> Option<SdsRow> {
+    rows.into_iter().find(|row| row.sds.as_ref().is_some_and(|sds| id.map_or(sds.name == name, |id| sds.id == id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::pb::Sds;
+
+    use super::*;
+
+    #[test]
+    fn a_server_is_found_by_its_id_whatever_its_name() {
+        let row =
+            |id, name: &str| SdsRow { sds: Some(Sds { id, name: name.into(), ..Sds::default() }), ..SdsRow::default() };
+        let found = |id| own_row(vec![row(1, "host2"), row(2, "rack1-b")], id, "host2")?.sds.map(|sds| sds.id);
+        assert_eq!([Some(2), Some(3), None].map(found), [Some(2), None, Some(1)]);
     }
 }

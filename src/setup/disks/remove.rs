@@ -7,8 +7,11 @@ use std::{
 };
 
 use pflex_admin::{Admin, mdm_read};
-use pflex_proto::pb::{Device, ListRequest, RemoveDeviceRequest};
-use pflex_sds::daemon::KnownDisk;
+use pflex_common::registration::ABSENT_SUFFIX;
+use pflex_proto::{
+    ids::DeviceUuid,
+    pb::{Device, ListRequest, RemoveDeviceRequest},
+};
 
 use super::{
     RemoveArgs, ReplaceArgs,
@@ -43,6 +46,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 struct Removal {
     server: LocalServer,
     session: Session,
+    /// The server's present name.
+    name: String,
     /// `None` if the cluster does not have it on this server.
     device: Option<Device>,
     /// As given: an id or a path.
@@ -67,7 +72,7 @@ pub(in crate::setup) fn replace(
         removal.check_distinct(&new).await?;
         let pool = removal.pool().await?;
         let addition = Addition::check(server, std::slice::from_ref(&new), device_size, pool.as_deref()).await?;
-        let action = format!("add {}, then drain and remove {}", new.display(), removal.label());
+        let action = format!("add {}, then drain and remove {}", new.display(), removal.label(Some(&new))?);
         if !confirm_local(confirm, &action, &removal.old)? {
             return Ok(());
         }
@@ -90,9 +95,10 @@ pub(in crate::setup) fn remove(
         if removal.device.is_none() && path.is_none() {
             return Err(removal.not_found());
         }
+        let label = removal.label(None)?;
         if path.is_some() && removal.server.file.device.len() == 1 {
-            let name = &removal.server.file.name;
-            return Err(Failure::new(Exit::Conflict, format!("{} is the server's last disk", removal.label()))
+            let name = &removal.name;
+            return Err(Failure::new(Exit::Conflict, format!("{label} is the server's last disk"))
                 .remedy(format!("replace it, or run `pflex sds drain {name}` and `pflex sds remove {name}`")));
         }
         removal.server.check_not_started_by_hand().await?;
@@ -100,7 +106,7 @@ pub(in crate::setup) fn remove(
             let target = DrainTarget::Device(device.id);
             dry_run(&removal.session, async |session| drain::request(session, &target, false).await).await?;
         }
-        if !confirm_local(confirm, &format!("drain and remove {}", removal.label()), &removal.old)? {
+        if !confirm_local(confirm, &format!("drain and remove {label}"), &removal.old)? {
             return Ok(());
         }
         removal.run(None, options).await
@@ -119,24 +125,16 @@ fn local_server(dir: DirArg, is_dry_run: bool) -> Result<LocalServer, Failure> {
 impl Removal {
     async fn find(server: LocalServer, old: String, target: &Target, trace: Trace) -> Result<Self, Failure> {
         let session = server.session(target, trace)?;
-        let mut removal = Self { server, session, device: None, old };
-        let id = removal.old.parse::<u32>().ok();
-        let path = Path::new(&removal.old);
-        let mut named = removal.devices().await?;
-        named.retain(|device| id.map_or_else(|| is_same_device(Path::new(&device.path), path), |id| id == device.id));
+        let row = server.row(&session).await?;
+        let present = server.present_disks()?;
+        let id = old.parse::<u32>().ok();
+        let mut named = row.devices;
+        named.retain(|device| id.map_or_else(|| has_had_path(device, &present, Path::new(&old)), |id| id == device.id));
         if let [one, other, ..] = named.as_slice() {
-            let why = format!("devices {} and {} both had the path {}", one.id, other.id, removal.old);
+            let why = format!("devices {} and {} both had the path {old}", one.id, other.id);
             return Err(Failure::new(Exit::Conflict, why).remedy("name the old one by its id"));
         }
-        removal.device = named.pop();
-        Ok(removal)
-    }
-
-    /// The server's devices in the cluster.
-    async fn devices(&self) -> Result<Vec<Device>, Failure> {
-        let request = ListRequest { stale: false, name: self.server.file.name.clone(), brief: false };
-        let reply = mdm_read!(self.session, "list devices", Freshness::Linearizable, Admin.list_sds(request))?;
-        Ok(reply.sds.into_iter().flat_map(|row| row.devices).collect())
+        Ok(Self { server, session, name: row.sds.unwrap_or_default().name, device: named.pop(), old })
     }
 
     async fn pool(&self) -> Result<Option<String>, Failure> {
@@ -150,10 +148,14 @@ impl Removal {
     fn path(&self) -> Result<Option<PathBuf>, Failure> {
         match &self.device {
             Some(device) => {
-                let has_it = |known: &KnownDisk| known.uuid.is_some_and(|uuid| uuid.as_bytes()[..] == device.uuid[..]);
-                match self.server.located()?.into_iter().filter_map(|entry| entry.known).find(has_it) {
+                let known = self.server.located()?.into_iter().filter_map(|entry| entry.known);
+                let (own, others): (Vec<_>, Vec<_>) =
+                    known.partition(|known| known.uuid.is_some_and(|uuid| has_uuid(device, uuid)));
+                // The last path of a dead disk may be in the entry of another.
+                let is_free = |path: &PathBuf| others.iter().all(|it| it.uuid.is_none() || it.configured_path != *path);
+                match own.into_iter().next() {
                     Some(known) => Ok(Some(known.configured_path)),
-                    None => self.server.configured_path(Path::new(&device.path)),
+                    None => Ok(self.server.configured_path(Path::new(&device.path))?.filter(is_free)),
                 }
             }
             None if self.old.parse::<u32>().is_ok() => Ok(None),
@@ -161,12 +163,16 @@ impl Removal {
         }
     }
 
-    fn label(&self) -> String {
-        self.device.as_ref().map_or_else(|| self.old.clone(), |it| format!("device {} ({})", it.id, it.path))
+    fn label(&self, new: Option<&Path>) -> Result<String, Failure> {
+        let Some(device) = &self.device else { return Ok(format!("device {}", self.old)) };
+        // A raw disk at the last path may be any other.
+        let last = Path::new(&device.path);
+        let is_own_file = last.is_file() && new.is_none_or(|new| !is_same_device(new, last));
+        Ok(label(device, &self.server.present_disks()?, is_own_file))
     }
 
     fn not_found(&self) -> Failure {
-        Failure::new(Exit::NotFound, format!("server {} has no device {}", self.server.file.name, self.old))
+        Failure::new(Exit::NotFound, format!("server {} has no device {}", self.name, self.old))
             .remedy(format!("see {}", self.server.installation.verb("disks")))
     }
 
@@ -174,7 +180,7 @@ impl Removal {
         let has_old_path = self.path()?.is_some_and(|path| is_same_device(&path, new));
         let found = device_on(new);
         let stats = self.server.stats().await.unwrap_or_default();
-        let is_old = |old: &Device| found.is_some_and(|found| found.uuid.as_bytes()[..] == old.uuid[..]);
+        let is_old = |old: &Device| found.is_some_and(|found| has_uuid(old, found.uuid));
         if self.device.as_ref().map_or(has_old_path, is_old) {
             return Err(Failure::new(Exit::Usage, format!("{} is the disk to be replaced", new.display())));
         }
@@ -194,7 +200,8 @@ impl Removal {
         }
         let _lock = self.server.installation.lock()?;
         let id = self.device.as_ref().map(|device| device.id);
-        let devices = self.devices().await?;
+        let devices = self.server.row(&self.session).await?.devices;
+        let label = self.label(new)?;
         // The path may be another disk's by now.
         let others = devices.iter().filter(|device| Some(device.id) != id).map(|device| Path::new(&device.path));
         let path = self.path()?.filter(|path| !others.chain(new).any(|other| is_same_device(other, path)));
@@ -212,13 +219,13 @@ impl Removal {
             }
         }
         let kept: Vec<_> = devices.iter().map(|device| device.id).filter(|other| Some(*other) != id).collect();
-        self.close(path.as_deref(), &kept).await?;
-        eprintln!("{} is removed, and the disk can be taken out", self.label());
+        self.close(&label, path.as_deref(), &kept).await?;
+        eprintln!("{label} is removed{}", if id.is_some() { ", and its disk can be taken out" } else { "" });
         Ok(())
     }
 
     /// Waits until the server has only the `kept` devices open, and no longer waits for `path`.
-    async fn close(&self, path: Option<&Path>, kept: &[u32]) -> Result<(), Failure> {
+    async fn close(&self, label: &str, path: Option<&Path>, kept: &[u32]) -> Result<(), Failure> {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while let Some(stats) = self.server.stats().await {
             let is_open = stats.devices.iter().any(|device| !kept.contains(&device.device_id));
@@ -226,12 +233,52 @@ impl Removal {
                 break;
             }
             if Instant::now() > deadline {
-                let why = format!("{} is removed, but the server has not closed it", self.label());
+                let why = format!("{label} is removed, but the server has not closed it");
                 return Err(Failure::new(Exit::TimedOut, why).remedy(self.server.installation.see_log(Role::Sds)));
             }
             self.server.installation.reload_server()?;
             tokio::time::sleep(RELOAD_INTERVAL).await;
         }
         Ok(())
+    }
+}
+
+fn has_uuid(device: &Device, uuid: DeviceUuid) -> bool {
+    uuid.as_bytes()[..] == device.uuid[..]
+}
+
+/// Whether an operator who names `path` may mean this device. `present` has the raw disks that are there.
+fn has_had_path(device: &Device, present: &[(DeviceUuid, PathBuf)], path: &Path) -> bool {
+    let listed = [Some(device.path.as_str()), device.path.strip_suffix(ABSENT_SUFFIX)];
+    let now = present.iter().filter(|(uuid, _)| has_uuid(device, *uuid)).map(|(_, now)| now.as_path());
+    listed.into_iter().flatten().map(Path::new).chain(now).any(|own| is_same_device(own, path))
+}
+
+/// Names a path only if the device is known to be there, because the operator pulls the disk that it leads to.
+fn label(device: &Device, present: &[(DeviceUuid, PathBuf)], is_own_file: bool) -> String {
+    match present.iter().find(|(uuid, _)| has_uuid(device, *uuid)) {
+        Some((_, path)) => format!("device {} ({})", device.id, path.display()),
+        None if is_own_file => format!("device {} ({})", device.id, device.path),
+        None => format!("device {}", device.id),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dead_disk_is_not_mistaken_for_the_one_that_has_its_path() {
+        let uuid = |id: u8| DeviceUuid(uuid::Uuid::from_bytes([id; 16]));
+        let device =
+            |id: u8, path: &str| Device { id: id.into(), uuid: vec![id; 16], path: path.into(), ..Device::default() };
+        let present = [(uuid(4), PathBuf::from("/disks/sdb"))];
+        // Before and after the server has told the cluster.
+        for (dead, healthy) in [("/disks/sdb", "/disks/sdc"), ("/disks/sdb.absent", "/disks/sdb")] {
+            let both = [device(2, dead), device(4, healthy)];
+            assert_eq!(both.each_ref().map(|it| label(it, &present, false)), ["device 2", "device 4 (/disks/sdb)"]);
+            assert!(both.iter().all(|it| has_had_path(it, &present, Path::new("/disks/sdb"))), "it is ambiguous");
+            assert!(!has_had_path(&both[0], &present, Path::new("/disks/sdc")));
+        }
     }
 }

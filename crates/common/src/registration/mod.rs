@@ -11,7 +11,7 @@ mod exit_when_superseded;
 
 use std::time::Duration;
 
-pub use pflex_base::name::{is_legal_name, quoted};
+pub use pflex_base::name::{ABSENT_SUFFIX, is_legal_name, quoted};
 use pflex_proto::{
     grpc_error_status::Reason,
     ids::{ClusterGeneration, ClusterId},

@@ -100,14 +100,16 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
     let mut found = Vec::new();
     let Some(sds) = state.sds(device.sds) else { return found };
     let object = || Noun::Device.named(format!("{id} of sds {}", sds.name));
+    let path = || state.topology().listed_path(device);
     if sds.alive && !device.alive {
         let refused = device.refused.as_ref().map_or_else(String::new, |refused| {
             format!(": its server cannot open it: {}{}", refused.why, state.topology().describe_refused_device(device))
         });
-        found.push(Finding::warning(Code::DeviceDown, object(), format!("{} is down{refused}", device.path)));
+        let cause = format!("its disk is down ({}){refused}", state.topology().describe_last_path(device));
+        found.push(Finding::warning(Code::DeviceDown, object(), cause));
     }
     if let Some(why) = device.slow.as_ref().filter(|_| sds.alive) {
-        let mut cause = format!("{} is slow: {why}; {}", device.path, state.health().describe_slow_device(device));
+        let mut cause = format!("{} is slow: {why}; {}", path(), state.health().describe_slow_device(device));
         if let Some(obstacle) = state.health().slow_drain_obstacle(device, seen.devices) {
             cause += &format!("; it is not drained automatically: {obstacle}");
         }
@@ -115,8 +117,7 @@ fn device(seen: &Observations<'_>, device: &Device) -> Vec<Finding> {
     }
     // A notice, because the count never falls.
     if let Some(blocks @ 1..) = device.faults.map(|faults| faults.all_repaired()) {
-        let cause =
-            format!("{} has lost blocks, which were repaired from other replicas: {blocks} so far", device.path);
+        let cause = format!("{} has lost blocks, which were repaired from other replicas: {blocks} so far", path());
         found.push(Finding::notice(Code::DiskDamaged, object(), cause));
     }
     if let Some(chunks @ 1..) = seen.unreadable_chunks.get(&id) {

@@ -89,7 +89,8 @@ impl Topology for TopologyService {
         self.devices.check_layout_for_pool(call, DeviceId(device_id), &pool).await?;
         let body = Body::AssignDevice(proto::AssignDevice { device_id, pool, if_not_exists });
         call.propose_once(request, body).await?;
-        let row = self.mdm.read_local(|state| state.device(DeviceId(device_id)).map(convert::device));
+        let row =
+            self.mdm.read_local(|state| state.device(DeviceId(device_id)).map(|it| convert::listed_device(state, it)));
         Ok(Response::new(row.unwrap_or(pb::Device { id: device_id, ..pb::Device::default() })))
     }
 

@@ -14,7 +14,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pflex_common::durable_file::{self, DurableError};
+use pflex_common::{
+    durable_file::{self, DurableError},
+    registration::ABSENT_SUFFIX,
+};
 use pflex_proto::ids::{DeviceUuid, SdsId};
 use serde::{Deserialize, Serialize};
 
@@ -25,8 +28,6 @@ use crate::{
 };
 
 const FORMAT: u32 = 1;
-/// Ends the path of an entry whose disk is gone, if another entry's disk has taken its name.
-const ABSENT: &str = ".absent";
 /// A new disk may not answer for this long.
 const SPIN_UP: Duration = Duration::from_secs(60);
 /// A disk that takes longer to show its first block is left out of a search.
@@ -66,10 +67,16 @@ impl KnownDisks {
         let taken: Vec<_> = found.filter_map(|(entry, _)| raw_disk_claim::disk_number(&entry.path)).collect();
         for (entry, _) in located.iter_mut().filter(|(entry, is_found)| entry.known.is_some() && !is_found) {
             if raw_disk_claim::disk_number(&entry.path).is_some_and(|number| taken.contains(&number)) {
-                entry.path.as_mut_os_string().push(ABSENT);
+                entry.path.as_mut_os_string().push(ABSENT_SUFFIX);
             }
         }
         located.into_iter().map(|(entry, _)| entry).collect()
+    }
+
+    /// Returns the entries' disks that are there, with their present paths.
+    pub fn present(&self, entries: &[DeviceFile]) -> Vec<(DeviceUuid, PathBuf)> {
+        let found = entries.iter().map(|entry| self.locate_one(entry)).filter(|(_, is_found)| *is_found);
+        found.filter_map(|(entry, _)| Some((entry.known?.uuid?, entry.path))).collect()
     }
 
     /// Also returns whether the entry's disk was found.

@@ -169,6 +169,7 @@ fn entries_follow_their_disks_and_format_no_other() {
     assert!(matches!(locate(&[&two, &one]), (names, Ok(())) if names == "sdb sda"));
     let (names, opened) = locate(&[&two]);
     assert_eq!(names, "sda.absent sda");
+    assert!(matches!(&known.present(&entries)[..], [(_, path)] if *path == entries[0].path));
     assert!(is_missing(&opened.unwrap_err()));
     assert!(matches!(locate(&[&blank, &two]).1, Err(SdsError::Device { source: OpenError::Replaced, .. })));
     assert!(is_blank(&blank.entry.path).unwrap());

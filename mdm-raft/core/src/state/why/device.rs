@@ -92,13 +92,13 @@ impl feature::Causes {
         if device.alive {
             return cause(format!("device {} ({}) on server {sds} is in service", device.id, device.path));
         }
+        let place = self.topology().describe_last_path(device);
         if let Some(refused) = &device.refused {
             let last_event =
                 self.last_event(&format!("device {} of sds {sds}", device.id), &["device.refused", "device.emptied"]);
             let what = format!(
-                "device {} ({}) on server {sds} is down, refused by its server: {}{}",
+                "device {} on server {sds} is down ({place}), refused by its server: {}{}",
                 device.id,
-                device.path,
                 refused.why,
                 self.topology().describe_refused_device(device)
             );
@@ -107,7 +107,7 @@ impl feature::Causes {
         let last = self.last_event(&format!("sds {sds}"), &["device.lost", "sds.lost", "component.register"]);
         let why = last.map(|event| format!("; last event of its server: {}", event.what)).unwrap_or_default();
         cause_at(
-            format!("device {} ({}) on server {sds} is down{why}", device.id, device.path),
+            format!("device {} on server {sds} is down ({place}){why}", device.id),
             last.map_or(Revision(0), |event| event.revision),
         )
     }

@@ -266,7 +266,7 @@ fn sds_row(
     let pg_counts = pg_counts.get(&sds.id).copied().unwrap_or_default();
     pb::SdsRow {
         sds: Some(convert::sds(sds)),
-        devices: state.devices_of(sds.id).map(convert::device).collect(),
+        devices: state.devices_of(sds.id).map(|device| convert::listed_device(state, device)).collect(),
         status: convert::status_of(state, component, sds.registration.is_some()),
         component: Some(convert::sds_component(state, soft_state, sds)),
         pgs_primary: pg_counts.primary,

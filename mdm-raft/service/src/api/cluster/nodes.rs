@@ -239,7 +239,7 @@ fn chore_message(scene: &Scene<'_>, node: &Node) -> Option<pb::NodeChore> {
 fn row(scene: &Scene<'_>, node: &Node) -> pb::NodeRow {
     let Scene { state, quorum, .. } = scene;
     let devices = node.daemons_of(Kind::Sds).flat_map(|sds| state.devices_of(SdsId(sds.id as u32)));
-    let devices: Vec<_> = devices.map(convert::device).collect();
+    let devices: Vec<_> = devices.map(|device| convert::listed_device(state, device)).collect();
     pb::NodeRow {
         name: node.name.clone(),
         address: node.address.clone(),

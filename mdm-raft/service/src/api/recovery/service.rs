@@ -231,7 +231,7 @@ fn reset_impact(state: &State, id: DeviceId) -> Result<ResetDeviceReply, Status>
     let is_affected = |volume: &&pflex_mdm_core::state::model::Volume| needed.iter().any(|pg| pg.pool == volume.pool);
     Ok(ResetDeviceReply {
         sds: state.sds(device.sds).map(|sds| sds.name.clone()).unwrap_or_default(),
-        path: device.path.clone(),
+        path: state.topology().listed_path(device),
         refused: refused.why.clone(),
         volumes: state.user_volumes().filter(is_affected).map(|volume| volume.name.clone()).collect(),
         needed: needed.into_iter().map(Into::into).collect(),

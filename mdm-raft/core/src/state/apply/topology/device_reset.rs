@@ -8,6 +8,7 @@
 //! no primary. A holder of shards also needs k others that are complete and in service (E12). An operator can override
 //! the check.
 
+use pflex_base::name::ABSENT_SUFFIX;
 use pflex_proto::ids::{DeviceId, DeviceUuid, PgId, SdsId};
 
 use crate::{
@@ -149,8 +150,34 @@ impl feature::Topology {
     /// Finds a device of an SDS by UUID, or by path if the UUID is unreadable.
     pub fn device_refused_by(&self, sds: SdsId, uuid: &[u8], path: &str) -> Option<&Device> {
         let uuid = DeviceUuid::from_slice(uuid).ok();
-        let is_match = |device: &&Device| uuid.map_or_else(|| device.path == path, |uuid| device.uuid == uuid);
+        // An MDM of 0.6.0 takes the first device that has ever had the path.
+        let is_at_path = |device: &Device| match self.has_content_checks() {
+            true => self.listed_path(device) == path,
+            false => device.path == path,
+        };
+        let is_match = |device: &&Device| uuid.map_or_else(|| is_at_path(device), |uuid| device.uuid == uuid);
         self.devices_of(sds).find(is_match)
+    }
+
+    /// Returns the device that has been in service at the path of `device` since that went down.
+    pub fn heir_of_path(&self, device: &Device) -> Option<&Device> {
+        let since = device.down_since?;
+        let is_later = |other: &&Device| other.down_since.is_none_or(|down| down > since);
+        self.devices_of(device.sds).filter(|other| other.path == device.path).find(is_later)
+    }
+
+    /// Returns a device's path, or the name that its server gives it once another disk has that path.
+    pub fn listed_path(&self, device: &Device) -> String {
+        let suffix = if self.heir_of_path(device).is_some() { ABSENT_SUFFIX } else { "" };
+        format!("{}{suffix}", device.path)
+    }
+
+    /// Says where the disk of a device that is down was. Any disk may have that path by now.
+    pub fn describe_last_path(&self, device: &Device) -> String {
+        match self.heir_of_path(device) {
+            Some(heir) => format!("its former path {} belongs to device {} now", device.path, heir.id),
+            None => format!("last seen at {}", device.path),
+        }
     }
 
     /// Returns the PGs that need the replica on an out-of-service device: they have no primary, or the replica can

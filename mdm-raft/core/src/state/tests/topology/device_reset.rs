@@ -171,3 +171,27 @@ fn an_operator_may_use_older_files_if_there_are_no_others() {
     world.ok(start_with(1, 11, proto::OpenedDevice { device_id: 1, ..opened(1, 2) }));
     assert!(world.state.all_pgs().all(|pg| pg.config.primary == Some(DeviceId(1))), "it serves what it has");
 }
+
+#[test]
+fn a_dead_disk_is_not_known_by_the_path_that_another_has_taken() {
+    let mut world = World::with_sds(2);
+    let register = |process, devices| {
+        let Body::RegisterComponent(register) = register_sds(2, process, 1) else { unreachable!() };
+        Body::RegisterComponent(proto::RegisterComponent { devices, ..register })
+    };
+    world.ok(register(3, vec![opened(2, 2), opened(3, 1)]));
+    world.ok(register(4, vec![opened(3, 2)]));
+    let says = |world: &World, words: &str| world.findings().iter().any(|finding| finding.contains(words));
+    assert!(says(&world, "its disk is down (last seen at /dev/2)"), "{:?}", world.findings());
+    world.ok(register(5, vec![proto::OpenedDevice { path: "/dev/2".into(), ..opened(3, 3) }]));
+    assert!(says(&world, "its former path /dev/2 belongs to device 3 now"), "{:?}", world.findings());
+    world.ok(Body::BeginContentChecks(proto::BeginContentChecks {}));
+    world.now += 1_000;
+    world.ok(register(6, Vec::new()));
+    let topology = world.state.topology();
+    for (id, path) in [(2, "/dev/2.absent"), (3, "/dev/2")] {
+        let device = world.state.device(DeviceId(id)).unwrap();
+        assert_eq!(topology.listed_path(device), path);
+        assert_eq!(topology.device_refused_by(SdsId(2), &[], path), Some(device));
+    }
+}
