@@ -13,6 +13,10 @@ tests:
       - { series: 'pflex_cluster_schedule_count{pflex_state="ok"}', values: "2x60" }
       - { series: 'pflex_cluster_schedule_count{pflex_state="failing"}', values: "0x60" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="active"}', values: "64x60" }
+      # A node is rebooted in its turn.
+      - { series: 'up{job="pflex", instance="sds2"}', values: "1x9 0x20 1x30" }
+      - { series: 'pflex_cluster_fault_count{pflex_state="planned"}', values: "0x9 3x20 0x30" }
+      - { series: 'pflex_cluster_fault_count{pflex_state="unplanned"}', values: "0x60" }
       # A server restarts: PGs are degraded for 20 minutes.
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="degraded"}', values: "0x9 43x20 0x30" }
       - { series: 'pflex_pool_group_count{pflex_pool_name="p", pflex_state="unavailable"}', values: "0x60" }

@@ -107,7 +107,10 @@ groups:
           runbook: docs/runbooks/PflexServerUnreached.md
 
       - alert: PflexClusterStalled
-        expr: max(pflex_cluster_stall_count) > 0
+        expr: >-
+          max(pflex_cluster_stall_count) > 0
+          unless on () (max(pflex_cluster_fault_count{pflex_state="planned"}) > 0
+          and max(pflex_cluster_fault_count{pflex_state="unplanned"}) == 0)
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -172,8 +175,12 @@ groups:
 
   - name: pflex-parts
     rules:
+      # Silent while maintenance explains every fault. A scrape target cannot be matched to a node.
       - alert: PflexProcessDown
-        expr: up{job="pflex"} == 0
+        expr: >-
+          up{job="pflex"} == 0
+          unless on () (max(pflex_cluster_fault_count{pflex_state="planned"}) > 0
+          and max(pflex_cluster_fault_count{pflex_state="unplanned"}) == 0)
         for: 2m
         labels: { severity: warning }
         annotations:

@@ -287,12 +287,18 @@ impl Reason {
             cause,
             remedy: code.remedy().to_owned(),
             since_ms: 0,
+            ..Self::default()
         }
     }
 
     /// Returns the code, unless the MDM is too old to send one or sent a newer one.
     pub fn known_code(&self) -> Option<Code> {
         Code::ALL.iter().copied().find(|code| code.as_str() == self.code)
+    }
+
+    /// Whether something is wrong or a process is away, as opposed to a notice about the configuration.
+    pub fn is_fault(&self) -> bool {
+        self.level() > Severity::Info || matches!(self.known_code(), Some(Code::ConsoleDown | Code::ServerMaintenance))
     }
 
     /// Returns the severity; an unknown one counts as critical.

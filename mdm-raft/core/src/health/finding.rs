@@ -7,6 +7,9 @@ use pflex_proto::{ids::Revision, pb};
 use super::{Code, Object, Severity};
 use crate::state::Cause;
 
+/// The daemons of a dead node are found within this time of each other, and reports from before a restart are replaced.
+const SETTLING: Duration = Duration::from_secs(12);
+
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub code: Code,
@@ -21,13 +24,28 @@ pub struct Finding {
     pub age: Option<Duration>,
     /// The command that made it so.
     pub revision: Option<Revision>,
+    /// Daemons in maintenance explain it entirely.
+    pub is_planned: bool,
+    /// The daemon that stands for the one node whose failure explains it.
+    pub part_of: Option<Object>,
 }
 
 impl Finding {
     pub fn new(code: Code, severity: Severity, object: impl Into<Object>, cause: impl Into<String>) -> Self {
         let object = object.into();
         let cause = cause.into();
-        Self { code, object, related: Vec::new(), severity, cause, remedy: None, age: None, revision: None }
+        Self {
+            code,
+            object,
+            related: Vec::new(),
+            severity,
+            cause,
+            remedy: None,
+            age: None,
+            revision: None,
+            is_planned: false,
+            part_of: None,
+        }
     }
 
     pub fn notice(code: Code, object: impl Into<Object>, cause: impl Into<String>) -> Self {
@@ -75,10 +93,27 @@ impl Finding {
         self.age.map_or(0, |age| wall_ms.saturating_sub(age.as_millis() as u64))
     }
 
+    /// Returns whether it is so new that it may yet pass, or turn out to be part of a node's failure.
+    fn is_settling(&self) -> bool {
+        let may_pass = matches!(self.code, Code::ServerUnreachable | Code::MembershipChanging | Code::GraceAtRisk);
+        (may_pass || self.part_of.is_some()) && self.age.is_some_and(|age| age < SETTLING)
+    }
+
     pub fn into_message(self, wall_ms: u64) -> pb::Reason {
         let why = self.text();
         let since_ms = self.since_ms(wall_ms);
+        let settling = self.is_settling();
+        let planned = self.is_planned;
+        let part_of = self.part_of.map(String::from).unwrap_or_default();
         let general = pb::Reason::new(self.code, self.severity, self.object.into(), self.cause);
-        pb::Reason { why, since_ms, remedy: self.remedy.unwrap_or(general.remedy), ..general }
+        pb::Reason {
+            why,
+            since_ms,
+            planned,
+            part_of,
+            settling,
+            remedy: self.remedy.unwrap_or(general.remedy),
+            ..general
+        }
     }
 }

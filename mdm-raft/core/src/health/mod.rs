@@ -2,6 +2,7 @@
 //!
 //! `status`, `why`, the metrics and the console's alerts render these findings, and judge nothing themselves.
 
+mod attribution;
 pub mod backups;
 mod chores;
 mod components;
@@ -75,6 +76,7 @@ pub fn assess(seen: Observations<'_>) -> Vec<Finding> {
             found.push(finding);
         }
     }
+    attribution::attribute(&mut found, seen.state, seen.quorum);
     found.sort_by_key(|finding| Reverse(finding.severity));
     found
 }

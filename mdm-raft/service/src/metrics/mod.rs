@@ -52,6 +52,8 @@ pflex_common::instruments! {
     HEALTH: Gauge = "pflex.cluster.health", "{level}", [];
     /// Health findings by their code, such as `mdm-down`.
     FINDINGS: UpDownCounter = "pflex.cluster.finding.count", "{finding}", ["pflex.finding.code"];
+    /// Findings about faults, by state: `planned` if daemons in maintenance explain them, and otherwise `unplanned`.
+    FAULTS: UpDownCounter = "pflex.cluster.fault.count", "{finding}", ["pflex.state"];
     /// Processes of the cluster by kind (`mdm`, `sds`, `sdc`, `mgmt`) and state: `active`, `stale`, `down`, or
     /// `never_seen`.
     COMPONENTS: UpDownCounter = "pflex.cluster.component.count", "{component}", ["pflex.component.kind", "pflex.state"];
@@ -228,6 +230,10 @@ fn cluster(readings: &mut Readings<'_>, status: &ClusterStatus) {
     for code in Code::ALL.iter().map(|code| code.as_str()) {
         readings.put(&FINDINGS, [&code], to_gauge_value(status.reasons.iter().filter(|it| it.code == code).count()));
     }
+    let planned = status.reasons.iter().filter(|it| it.planned).count();
+    let unplanned = status.reasons.iter().filter(|it| !it.planned && it.is_fault()).count();
+    readings.put(&FAULTS, [&"planned"], to_gauge_value(planned));
+    readings.put(&FAULTS, [&"unplanned"], to_gauge_value(unplanned));
     for (kind, kind_word) in KINDS {
         for (state, state_word) in STATES {
             let matching = status.components.iter().filter(|one| one.kind() == kind && one.status == state);

@@ -27,7 +27,7 @@ impl Health {
             cluster_id: self.mdm.cluster().as_bytes().to_vec(),
             leader: quorum.leader.map_or(0, MdmId::get),
             term: quorum.term,
-            members: quorum.members.iter().map(|member| member_message(quorum, member)).collect(),
+            members: member_messages(state, quorum),
             components: convert::components(state, &soft_state),
             keys: self.key_states(state),
             log_time_ms: soft_state.now.get(),
@@ -67,7 +67,16 @@ fn loss_message(loss: &Loss<'_>) -> pb::FaultSetLoss {
     pb::FaultSetLoss { name: loss.set.name.clone(), ends_quorum: loss.ends_quorum, blocked_pools }
 }
 
-fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
+fn member_messages(state: &State, quorum: &Quorum) -> Vec<ClusterMember> {
+    let nodes = state.nodes().all(quorum);
+    let message = |member: &Member| {
+        let node = nodes.iter().find(|node| node.runs(member.id) && !node.address.is_empty());
+        member_message(quorum, member, node.map(|node| node.name.clone()).unwrap_or_default())
+    };
+    quorum.members.iter().map(message).collect()
+}
+
+fn member_message(quorum: &Quorum, member: &Member, node: String) -> ClusterMember {
     let role = match member.role {
         _ if quorum.leader == Some(member.id) => "leader",
         MemberRole::Voter => "follower",
@@ -81,6 +90,7 @@ fn member_message(quorum: &Quorum, member: &Member) -> ClusterMember {
         role: role.to_owned(),
         state: member.state.as_str().to_owned(),
         lag: if member.id == quorum.viewer { 0 } else { member.lag },
+        node,
         spare: member.role == MemberRole::Spare,
         last_contact_ms: member.last_contact.map(|ago| ago.as_millis() as u64),
     }

@@ -34,11 +34,12 @@ pub(in crate::api) fn status(view: View<'_>, mut status: pb::ClusterStatus) -> p
         let kinds = [EntityKind::Volume, EntityKind::Sdc, EntityKind::Schedule];
         let (noun, name) = reason.object.split_once(' ').unwrap_or_default();
         let is_shown = kinds.into_iter().any(|kind| kind.label() == noun && is_own(kind, name));
-        let reason = if is_shown { reason } else { without_details(reason) };
+        let reason = if is_shown { pb::Reason { part_of: String::new(), ..reason } } else { without_details(reason) };
         if !status.reasons.contains(&reason) {
             status.reasons.push(reason);
         }
     }
+    status.members.iter_mut().for_each(|member| member.node.clear());
     status.keys = Vec::new();
     status.fault_sets = Vec::new();
     status.awaited_sds = Vec::new();
@@ -56,7 +57,9 @@ pub(in crate::api) fn status(view: View<'_>, mut status: pb::ClusterStatus) -> p
 fn without_details(reason: pb::Reason) -> pb::Reason {
     let cause = format!("it has the finding {} (see docs/reference/health-codes.md)", reason.code);
     let remedy = "its administrators see the details".to_owned();
-    pb::Reason { object: "cluster".to_owned(), why: format!("{cause}; {remedy}"), cause, remedy, since_ms: 0, ..reason }
+    let why = format!("{cause}; {remedy}");
+    let pb::Reason { severity, code, .. } = reason;
+    pb::Reason { object: "cluster".to_owned(), severity, why, code, cause, remedy, ..pb::Reason::default() }
 }
 
 fn quota_and_use(view: View<'_>) -> Option<(u64, u64)> {

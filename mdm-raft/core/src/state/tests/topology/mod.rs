@@ -1,5 +1,6 @@
 //! Tests of fault sets, renames and the assignment of devices to pools.
 
+mod attribution;
 mod device_adoption;
 pub(super) mod device_reset;
 pub(super) mod maintenance;
