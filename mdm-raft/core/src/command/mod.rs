@@ -62,6 +62,8 @@ const GRACE_VERSION: u32 = 11;
 pub const PROJECTS_VERSION: u32 = 11;
 /// The Raft command version from which the commit of a received recovery point corrects the point's time.
 pub const POINT_TIME_VERSION: u32 = 11;
+/// The version from which a change of the alert channels names its author.
+pub const ALERT_AUTHOR_VERSION: u32 = 12;
 /// The Raft command version that introduced content checks: the new block checksum, and verified replicas.
 pub const CONTENT_CHECKS_VERSION: u32 = 12;
 /// The Raft command version that introduced the rows of nodes, their chores, and the cluster's upgrade.
@@ -103,6 +105,7 @@ impl Body {
             Self::ChangeSettings(change) if change.entries.iter().any(|entry| entry.key.starts_with("grace.")) => {
                 GRACE_VERSION
             }
+            Self::ChangeAlerts(changes) if !changes.who.is_empty() => ALERT_AUTHOR_VERSION,
             Self::Join(proto::Join { takes_over: true, .. }) => NODES_VERSION,
             Self::RegisterComponent(register) if !register.networks.is_empty() => NODES_VERSION,
             Self::RegisterComponent(proto::RegisterComponent { followed_former_mdms: true, .. })

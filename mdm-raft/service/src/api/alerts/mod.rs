@@ -8,7 +8,7 @@ use std::{
 };
 
 use pflex_mdm_core::{
-    command::{Body, NODES_VERSION},
+    command::{ALERT_AUTHOR_VERSION, Body, NODES_VERSION},
     health::{Code, Finding, Noun},
     state::{State, limits::MAX_TEXT_BYTES, model::Kind},
 };
@@ -43,6 +43,12 @@ impl Alerts for AlertsService {
         let mut recorded = !stale && (is_due || !changes.set.is_empty());
         let before = shared.clone().unwrap_or_default();
         if recorded && before.with(&changes) != before {
+            // Expires after 0.6: its MDMs cannot record the author, and the channel matters more.
+            if !changes.who.is_empty()
+                && self.mdm.members().require_command_version(ALERT_AUTHOR_VERSION).await.is_err()
+            {
+                changes.who.clear();
+            }
             // The senders are chosen even if the log takes no command.
             recorded = call.propose(None, Body::ChangeAlerts(changes)).await.is_ok();
             shared = self.mdm.read_local(|state| state.alerts().shared().cloned());

@@ -30,6 +30,7 @@ impl feature::Alerts {
         for text in changes.put.iter().flat_map(|mark| [&mark.channel, &mark.rule, &mark.object, &mark.by]) {
             validate::text("alerts", "mark", text)?;
         }
+        validate::text("alerts", "author", &changes.who)?;
         let shared = self.shared().unwrap_or(&SharedAlerts::default()).with(changes);
         if shared.channels.len() > MAX_CHANNELS || shared.marks.len() > MAX_MARKS {
             let what = format!("at most {MAX_CHANNELS} channels and {MAX_MARKS} marks are kept");
@@ -42,6 +43,7 @@ impl feature::Alerts {
     pub(in crate::state::apply) fn change_alerts_event(changes: &AlertChanges) -> Option<AuditEvent> {
         let names: Vec<_> = changes.set.iter().map(|channel| channel.name.as_str()).collect();
         let what = format!("changed where alerts are sent: {}", names.join(", "));
-        (!names.is_empty()).then(|| AuditEvent::new("alert.channel", "cluster", what))
+        let event = AuditEvent::new("alert.channel", "cluster", what);
+        (!names.is_empty()).then(|| if changes.who.is_empty() { event } else { event.by(&changes.who) })
     }
 }

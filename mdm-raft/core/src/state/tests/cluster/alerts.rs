@@ -3,7 +3,7 @@
 use pflex_proto::pb::{AlertChanges, AlertChannel, AlertMark};
 
 use crate::{
-    command::{Body, NODES_VERSION},
+    command::{ALERT_AUTHOR_VERSION, Body, NODES_VERSION},
     state::tests::World,
 };
 
@@ -24,6 +24,17 @@ fn an_offer_never_replaces_a_channel_and_its_settings_are_not_printed() {
     assert_eq!(after(Vec::new(), webhook("https://b")), webhook("https://a"));
     assert_eq!(after(webhook(""), webhook("https://b")), webhook(""));
     assert_eq!(after(Vec::new(), webhook("https://b")), webhook(""), "a disabled channel stays so");
+}
+
+#[test]
+fn the_event_names_who_changed_a_channel() {
+    let mut world = World::new();
+    let who = "key robot of alice".to_owned();
+    let body = Body::ChangeAlerts(AlertChanges { set: webhook("https://a"), who, ..AlertChanges::default() });
+    assert_eq!(body.since(), ALERT_AUTHOR_VERSION);
+    world.ok(body);
+    let event = world.state.events_after(Default::default()).next_back().unwrap();
+    assert_eq!((event.kind.as_str(), event.who.as_str()), ("alert.channel", "key robot of alice"));
 }
 
 #[test]
