@@ -33,7 +33,7 @@ fn check_accessibility(browser: &Browser, url: &str, paths: &[&str]) {
 }
 
 /// The web console's pages that an administrator can open.
-const PAGES: [&str; 27] = [
+const PAGES: [&str; 29] = [
     "/",
     "/alerts",
     "/pools",
@@ -41,6 +41,8 @@ const PAGES: [&str; 27] = [
     "/volumes/db",
     "/attachments",
     "/pools/default",
+    "/nodes",
+    "/nodes/localhost",
     "/servers",
     "/servers/sds1",
     "/devices",
@@ -63,7 +65,7 @@ const PAGES: [&str; 27] = [
     "/login",
 ];
 
-/// Asserts that no page scrolls sideways on a phone. Only the menu and tables may, each on its own.
+/// Asserts that no page scrolls sideways on a phone. Only tables may, each on its own.
 fn check_phone_layout(browser: &Browser, url: &str) {
     const WIDTH: u32 = 375;
     browser.resize(Some(WIDTH));
@@ -72,7 +74,7 @@ fn check_phone_layout(browser: &Browser, url: &str) {
         browser.open(&format!("{url}{path}"));
         let what = "document.querySelectorAll('details').forEach(one => { one.open = true; });
             const page = document.documentElement;
-            const sticksOut = one => one.getBoundingClientRect().right > page.clientWidth && !one.closest('.scroll, nav');
+            const sticksOut = one => one.getBoundingClientRect().right > page.clientWidth && !one.closest('.scroll');
             return page.scrollWidth <= page.clientWidth ? '' : [...document.querySelectorAll('body *')].filter(sticksOut)
                 .map(one => `${one.tagName}.${one.className}`).join(' ') || 'something';";
         let what = browser.script(what, &[]);
@@ -80,6 +82,12 @@ fn check_phone_layout(browser: &Browser, url: &str) {
             wide.push(format!("{path}: {what}"));
         }
     }
+    browser.open(url);
+    let is_in_menu =
+        || browser.script("return document.querySelector(\"#pages [href='/nodes']\").offsetWidth > 0", &[]);
+    assert_eq!(is_in_menu(), false);
+    browser.click("#menu-toggle");
+    assert_eq!(is_in_menu(), true);
     assert_eq!(browser.script("return window.innerWidth", &[]), WIDTH);
     browser.resize(None);
     assert!(wide.is_empty(), "{}", wide.join("\n"));
@@ -149,6 +157,7 @@ fn the_console_creates_a_volume_and_shows_a_server_failure() {
     println!("the page shows the failure after {noticed:.1?}");
     assert!(noticed < MAX_DISPLAY_DELAY + Duration::from_secs(3), "{noticed:?}");
     browser.wait_for("2 of 3 active");
+    browser.wait_for_element("#answer a[href$='sds2']");
     browser.wait_for_element("#map .server.bad:first-child a[href='/servers/sds2']");
     browser.wait_for_element("#map .device[title*=': down']");
     let title = browser.script("return document.title", &[]);
@@ -257,7 +266,6 @@ fn a_restarted_console_keeps_its_sessions_alerts_and_samples() {
     browser.open(&link);
     browser.wait_for("there is a single point of failure.");
     cluster.kill("sds2");
-    // Until the console has the new cluster map, the pool's alert is a milder one, which is about to be resolved.
     browser.wait_for("have only one in-sync replica");
     browser.click("#open-alerts button");
     browser.wait_for("; acknowledged by");
@@ -319,6 +327,14 @@ fn check_object_pages(cluster: &Cluster, browser: &Browser, url: &str) {
     browser.wait_for_element("#contents a[href='/volumes/db']");
     browser.open(&format!("{url}/servers/sds1"));
     browser.wait_for_element("#contents a[href^='/devices/']");
+    browser.open(&format!("{url}/nodes"));
+    browser.click("#rows a[href='/nodes/localhost']");
+    browser.wait_for_element("#daemons a[href='/servers/sds1']");
+    browser.wait_for_element("#disks a[href^='/devices/']");
+    browser.open(&format!("{url}/links"));
+    browser.wait_for_element("#matrix td.good");
+    let events = api(browser, "/api/v1/events?severity=critical&hours=1");
+    assert!(events.as_array().expect("a list").iter().all(|event| event["severity"] == "critical"), "{events}");
     browser.open(url);
     browser.wait_for("2 volumes, 1 snapshot");
 }
@@ -388,9 +404,10 @@ fn check_alert_commands(cluster: &Cluster) {
     let (address, received) = start_webhook();
     cluster.expect(0, &format!("alert webhook http://{address}/hook"));
     cluster.expect(0, "alert test");
+    assert_eq!(cluster.json("alert channels -o json")[0]["destination"], format!("http://{address}/***"));
     cluster.expect(0, "alert webhook --off");
     let received = received.join().expect("the webhook received the notification");
-    assert!(received.starts_with("POST /hook"), "{received}");
+    assert!(received.starts_with("POST /hook") && received.contains("\"cluster\":\"lab\""), "{received}");
     let mail = format!("--server {address} --encryption none --from pflex@example.org --to alice@example.org");
     cluster.expect(0, &format!("alert email {mail}"));
     cluster.expect(0, "alert email --off");
@@ -400,6 +417,9 @@ fn check_alert_commands(cluster: &Cluster) {
     cluster.expect(6, "alert list --console http://127.0.0.1:1");
     // The alert commands reused one console login instead of logging in each time.
     let events = cluster.json("event list -o json");
+    let changes = events.as_array().expect("a list").iter().filter(|event| event["kind"] == "alert.channel");
+    let authors: Vec<_> = changes.map(|event| &event["who"]).collect();
+    assert!(!authors.is_empty() && authors.iter().all(|who| **who != "the leader"), "{events}");
     let logins = events
         .as_array()
         .expect("a list")

@@ -157,11 +157,15 @@ fn responses_match_the_openapi_document() {
     eventually("its device", || api.get("attachments").1.to_string().contains("nvme-eui.f7").then_some(()));
     assert_eq!(api.post("hosts/policy", json!({"networks": "192.0.2.0/24"})).0, 200);
     assert_eq!(cluster.json("host policy -o json")["networks"], json!(["192.0.2.0/24"]));
+    let receiver = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hook", receiver.local_addr().unwrap());
+    assert_eq!(api.post("alerts/webhook", json!({"url": url})).0, 200);
     cluster.kill("sds2");
     check_every_get(&api);
 
     api.key = secret;
     assert_eq!((api.get("volumes").0, api.object("users", "ann").0), (200, 403));
+    assert_eq!(api.get("alerts/channels").0, 403);
     api.key = "wrong".to_owned();
     assert_eq!(api.object("volumes", "db").0, 401);
 }

@@ -49,6 +49,7 @@ await pflex 1 status --check
 # The first host dies, and then the quorum.
 power_off 1
 await has_heard raised server-down sds h1
+await alert_of 2 h1 '.text | contains("Also down: mdm 1")'
 # An acknowledgement travels with the record of a delivery, without which nobody would report the resolution.
 await alert_of 2 h1 .id
 pflex 2 alert acknowledge "$(cat output)" >acknowledged 2>&1

@@ -2,6 +2,7 @@
 //! have sent ([`ledger`]). Pure: polls and times are arguments.
 
 mod ledger;
+mod node_failures;
 mod raise_acknowledge_resolve;
 mod rules;
 
@@ -14,7 +15,7 @@ pflex_proto::spelled! {
     pub(crate) enum Severity {
         /// The severity of an alert that needs an operator's attention today.
         Warning = "warning",
-        /// The severity of an alert when data is unavailable, or one more fault would make it so.
+        /// The severity of an alert when data is unavailable or damaged, or writes are about to fail.
         Critical = "critical",
     }
 }

@@ -55,6 +55,8 @@ pub(crate) struct IoTotals {
     pub(crate) busiest: Vec<VolumeIo>,
     pub(crate) traffic: Traffic,
     pub(crate) attachments: Attachments,
+    /// The volumes and clients whose limits have delayed requests since the previous poll.
+    pub(crate) throttled: Arc<Vec<(u64, String)>>,
     /// Number of active storage clients that did not answer this poll for IO statistics.
     pub(crate) unanswered: usize,
 }
@@ -64,6 +66,8 @@ pub(crate) struct IoReader {
     ports: ManagementPorts<MAX_CLIENTS>,
     /// By client id and volume id.
     latencies: LatencyBaselines<(u32, u64)>,
+    /// The requests that limits had delayed until the previous poll, by client id and volume id.
+    delayed: HashMap<(u32, u64), u64>,
 }
 
 impl IoReader {
@@ -90,6 +94,7 @@ impl IoReader {
             unanswered: answers.unanswered,
             traffic: traffic(answers),
             attachments: attachments(answers),
+            throttled: Arc::new(self.throttled(answers)),
             ..IoTotals::default()
         };
         let volumes =
@@ -119,6 +124,21 @@ impl IoReader {
         io.p50_us = recent.quantile_us(0.5);
         io.p99_us = recent.quantile_us(0.99);
         (io, loads)
+    }
+
+    fn throttled(&mut self, answers: &QueryResults<SdcStats>) -> Vec<(u64, String)> {
+        let before = std::mem::take(&mut self.delayed);
+        let mut throttled = Vec::new();
+        for (name, stats) in &answers.replies {
+            for volume in stats.volumes.iter().filter(|volume| volume.throttled > 0) {
+                let key = (stats.sdc_id, volume.volume_id);
+                self.delayed.insert(key, volume.throttled);
+                if volume.waiting > 0 || before.get(&key).is_some_and(|count| *count < volume.throttled) {
+                    throttled.push((volume.volume_id, name.clone()));
+                }
+            }
+        }
+        throttled
     }
 
     fn loads(&mut self, stats: &SdcStats) -> HashMap<u64, Load> {
@@ -174,6 +194,17 @@ mod tests {
         assert_eq!(*io.attachments, HashMap::from([(1, vec![attachment]), (2, Vec::new())]));
         let (io, _) = reader.aggregate(&QueryResults { replies: vec![reply(2, None)], unanswered: 1 });
         assert_eq!(*io.attachments, HashMap::from([(2, Vec::new())]));
+    }
+
+    #[test]
+    fn a_volume_is_throttled_only_while_its_limit_delays_requests() {
+        let mut reader = IoReader::default();
+        let counts = [5, 9, 9].map(|throttled| {
+            let stats =
+                SdcStats { volumes: vec![VolumeStats { throttled, ..Default::default() }], ..Default::default() };
+            reader.throttled(&QueryResults { replies: vec![("sdc1".to_owned(), stats)], unanswered: 0 }).len()
+        });
+        assert_eq!(counts, [0, 1, 0]);
     }
 
     #[test]

@@ -24,7 +24,8 @@ use tokio::{
 };
 
 use super::{
-    Caller, CertificateReader, ClusterPoll, ComponentStats, IoTotals, explain, stats_collector::StatsCollector,
+    Caller, CertificateReader, ClusterName, ClusterPoll, ComponentStats, IoTotals, explain,
+    stats_collector::StatsCollector,
 };
 use crate::{
     alert::{Alert, AlertChange, AlertTracker, Finding, Rule, Severity, findings, from_reasons},
@@ -201,12 +202,14 @@ impl Monitor {
     }
 
     async fn publish(&self, poll: Arc<ClusterPoll>, stats: ComponentStats) {
+        self.remember_cluster(&poll).await;
         let now_ms = formatting::now_ms();
         let mut tracker = self.tracker.lock().await;
-        let mut found = findings(&poll);
+        let open = tracker.open_alerts();
+        let mut found = findings(&poll, &open);
         // Keep the alerts that need a certificate probe until that arrives, or a console restart would resolve and
         // raise them again.
-        let before = tracker.open_alerts().into_iter().map(|alert| alert.finding);
+        let before = open.into_iter().map(|alert| alert.finding);
         found.extend(before.filter(|it| it.rule == Rule::Certificate && poll.certificates.is_unknown(&it.object)));
         let changes = tracker.apply_findings(found, now_ms);
         self.view.send_modify(|view| {
@@ -214,6 +217,16 @@ impl Monitor {
             *view = Arc::new(ClusterView { poll: Some(poll), polled_at_ms: now_ms, unresponsive: None, stats, alerts });
         });
         self.record_changes(&tracker, changes).await;
+    }
+
+    /// Stores the cluster's name, so that notifications have it even if the console starts during an outage.
+    async fn remember_cluster(&self, poll: &ClusterPoll) {
+        let cluster = ClusterName::of(&poll.status);
+        if cluster != self.store.cluster_name().await
+            && let Err(error) = self.store.put_cluster_name(&cluster).await
+        {
+            tracing::error!("cannot store the cluster's name: {error}");
+        }
     }
 
     async fn handle_poll_failure(&self, caller: &Caller, why: String) {
@@ -261,8 +274,9 @@ impl Monitor {
             });
         };
         status.mark_leader_unreachable();
-        // An open alert would otherwise keep its count of active MDMs from before the outage.
-        if let Some(quorum) = from_reasons(&status.reasons).into_iter().find(|finding| finding.rule == Rule::Quorum) {
+        // A quorum that is only at risk is left to the next leader, which knows what else has failed.
+        let is_lost = |finding: &Finding| finding.rule == Rule::Quorum && finding.severity == Severity::Critical;
+        if let Some(quorum) = from_reasons(&status.reasons).into_iter().find(is_lost) {
             let mut tracker = self.tracker.lock().await;
             let change = tracker.raise_or_update(quorum, now_ms);
             self.update_view(|view| view.alerts = tracker.open_alerts());

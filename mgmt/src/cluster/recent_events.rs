@@ -1,11 +1,16 @@
 //! Selects the events that a page shows as recent. The Events page has them all.
 
+use std::collections::BTreeSet;
+
 use pflex_proto::pb::Event;
 
 /// How many of the newest events the recent ones are selected from.
 pub(crate) const WINDOW: u32 = 256;
 /// The kinds of event that report one step of a rebalance or a resync, of which there may be hundreds.
 const STEPS: [&str; 3] = ["pg.lead", "pg.move", "pg.reconfigure"];
+
+/// The kinds of event that schedules and scripts repeat all day.
+const ROUTINE: [&str; 3] = ["schedule.tick", "snapshot.create", "user.login"];
 
 /// Returns the newest `limit` of `events`, oldest first. Of the routine steps, only the newest is among them.
 pub(crate) fn select(events: Vec<Event>, limit: usize) -> Vec<Event> {
@@ -18,9 +23,15 @@ pub(crate) fn select(events: Vec<Event>, limit: usize) -> Vec<Event> {
 }
 
 /// Like [`select`], but keeps the `previous` selection's events that a long rebalance has pushed out of the `window`.
+/// Of each routine kind, only the newest is among them.
 pub(super) fn update(previous: &[Event], window: Vec<Event>, limit: usize) -> Vec<Event> {
     let oldest = window.first().map_or(0, |event| event.revision);
-    select(previous.iter().filter(|event| event.revision < oldest).cloned().chain(window).collect(), limit)
+    let all = previous.iter().filter(|event| event.revision < oldest).cloned().chain(window);
+    let mut seen = BTreeSet::new();
+    let is_routine = |event: &Event| event.severity == "info" && ROUTINE.contains(&event.kind.as_str());
+    let mut kept: Vec<_> = all.rev().filter(|event| !is_routine(event) || seen.insert(event.kind.clone())).collect();
+    kept.reverse();
+    select(kept, limit)
 }
 
 #[cfg(test)]
@@ -37,6 +48,13 @@ mod tests {
 
     fn revisions(events: &[Event]) -> Vec<u64> {
         events.iter().map(|event| event.revision).collect()
+    }
+
+    #[test]
+    fn routine_snapshots_and_logins_leave_room_on_the_overview() {
+        let mut window = vec![event(1, "volume.delete", "info"), event(2, "schedule.tick", "warning")];
+        window.extend((3..33).zip(ROUTINE.iter().cycle()).map(|(revision, kind)| event(revision, kind, "info")));
+        assert_eq!(revisions(&update(&[], window, 12)), [1, 2, 30, 31, 32]);
     }
 
     #[test]

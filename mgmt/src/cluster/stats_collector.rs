@@ -49,6 +49,11 @@ impl ComponentStats {
         Some(CurrentIo { iops: values.iops()?, bytes_per_second })
     }
 
+    /// Returns the 99th percentile of an object's latency in the last round; `None` without IO.
+    pub(crate) fn p99_us(&self, object: Object) -> Option<u64> {
+        self.objects.get(&object)?.get(Metric::LatencyP99).map(|us| us as u64)
+    }
+
     /// Returns the space used on a device; `None` if its server did not report it.
     pub(crate) fn device_used_bytes(&self, device_id: u32) -> Option<u64> {
         self.device_used_bytes.get(&device_id).copied()

@@ -47,7 +47,7 @@ impl Format {
     }
 
     pub(super) fn message(self, notification: &Notification) -> Value {
-        let line = format!("[pflex {}] {}", notification.console, notification.summary());
+        let line = notification.headline();
         let text: String = pflex_common::display::escape::line(&line).chars().take(MAX_CHARACTERS).collect();
         match self {
             Self::Json => webhook::message(notification),

@@ -119,6 +119,11 @@ impl Mail {
         self.to.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     }
 
+    /// Returns the recipients and the server, for display.
+    pub(super) fn destination(&self) -> String {
+        format!("{} through {}", self.recipients(), self.server)
+    }
+
     /// Returns the e-mail settings for prefilling the console's form; never the password.
     pub(crate) fn form_values(&self) -> [(&'static str, String); 6] {
         let user = self.login.as_ref().map(|login| login.user.clone());
@@ -167,7 +172,7 @@ impl Mail {
     }
 
     fn message(&self, notification: &Notification, to: &Address) -> Result<Message, lettre::error::Error> {
-        let line = notification.summary();
+        let line = notification.headline();
         // An e-mail subject must be one line, even if the alert names an object with line breaks.
         let subject: String =
             line.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MAX_SUBJECT_CHARS).collect();
@@ -188,7 +193,7 @@ impl Mail {
         let message = message.to(Mailbox::new(None, to.clone()));
         // The default message id has the short host name, which spam filters penalize.
         let id = format!("<{:032x}@{}>", rand::random::<u128>(), self.from.domain());
-        message.message_id(Some(id)).subject(format!("[pflex] {subject}")).header(ContentType::TEXT_PLAIN).body(text)
+        message.message_id(Some(id)).subject(subject).header(ContentType::TEXT_PLAIN).body(text)
     }
 }
 
@@ -354,6 +359,7 @@ mod tests {
         })
         .await;
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
+        notifier.store.put_cluster_name(&sample_notification("").cluster).await.unwrap();
         let to = "a@example.org, later@example.org,never@example.org,a@example.org";
         notifier.set_email(Some(&mail(&server, Encryption::None, to).unwrap())).await.unwrap();
         let (sender, changes) = mpsc::channel(8);
@@ -369,7 +375,7 @@ mod tests {
         taken.sort();
         assert_eq!(taken.iter().map(|(to, _)| &**to).collect::<Vec<_>>(), ["<a@example.org>", "<later@example.org>"]);
         let (headers, text) = taken[0].1.split_once("\r\n\r\n").unwrap();
-        assert!(headers.contains("Subject: [pflex] raised: warning: pool a  Bcc"), "{headers}");
+        assert!(headers.contains("Subject: [pflex lab] raised: warning: pool a  Bcc"), "{headers}");
         assert!(!headers.lines().any(|line| line.starts_with("Bcc")), "{headers}");
         assert!(text.contains("Alert 3 of the console mgmt1"), "the message did not end early: {text}");
         let refused = notifier.test(NotificationChannel::Email).await.unwrap_err().to_string();

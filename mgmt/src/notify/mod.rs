@@ -2,6 +2,7 @@
 //! deliveries are retried for a while, and one channel never blocks the other. The pages show every alert regardless.
 //! The consoles of a cluster agree by [`sharing`] on which of them sends.
 
+mod channel_summary;
 mod chat_formats;
 mod email;
 mod sharing;
@@ -9,6 +10,7 @@ mod smtp_ehlo_hostname;
 mod webhook;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -22,9 +24,12 @@ use tokio::{
 
 use crate::{
     alert::{Alert, AlertChange, Duty, Event, Ledger, Ticket},
+    cluster::ClusterName,
     formatting, http_client,
     store::Store,
 };
+pub(crate) use channel_summary::ChannelSummary;
+use channel_summary::Failure;
 pub(crate) use chat_formats::Format;
 use email::Outcomes;
 pub(crate) use email::{Encryption, Mail};
@@ -100,12 +105,24 @@ struct Notification {
     /// alert.
     event: &'static str,
     alert: Option<Alert>,
+    /// Filled in at each attempt.
+    cluster: ClusterName,
 }
 
 /// A notification, with its ticket if the channel is the cluster's.
 type Delivery = (Notification, Option<Ticket>);
 
 impl Notification {
+    fn new(console: Arc<str>, event: &'static str, alert: Option<Alert>) -> Self {
+        Self { console, event, alert, cluster: ClusterName::default() }
+    }
+
+    /// Returns the summary behind the name of the cluster, or of the console if no cluster has ever answered it.
+    fn headline(&self) -> String {
+        let source = if self.cluster.name.is_empty() { &*self.console } else { &self.cluster.name };
+        format!("[pflex {source}] {}", self.summary())
+    }
+
     /// Returns a one-line summary of the alert notification, for chat messages and e-mail subjects.
     fn summary(&self) -> String {
         match &self.alert {
@@ -126,6 +143,8 @@ pub(crate) struct Notifier {
     /// The web console's name, which identifies the sender in alert notifications.
     name: Arc<str>,
     ledger: Arc<Mutex<Ledger>>,
+    /// By channel, the last attempt if it failed.
+    failures: Arc<Mutex<BTreeMap<&'static str, Failure>>>,
 }
 
 impl Notifier {
@@ -135,6 +154,7 @@ impl Notifier {
             http_agent: http_client::agent(DELIVERY_TIMEOUT, None, &http_client::system_cas()),
             name: name.into(),
             ledger: Arc::new(Mutex::new(Ledger::new(name))),
+            failures: Arc::default(),
         }
     }
 
@@ -159,15 +179,8 @@ impl Notifier {
     }
 
     async fn set(&self, channel: NotificationChannel, value: String) -> Result<(), String> {
+        self.record_attempt(channel, None);
         self.store.put_setting(channel.setting_key(), value).await.map_err(|error| error.to_string())
-    }
-
-    /// Returns where alerts are sent (the webhook URL and e-mail recipients), for display.
-    pub(crate) async fn destinations(&self) -> Vec<String> {
-        let mut destinations = Vec::new();
-        destinations.extend(self.setting(NotificationChannel::Webhook).await);
-        destinations.extend(self.mail().await.map(|mail| mail.recipients()));
-        destinations
     }
 
     /// Returns the URL of the webhook that receives alerts; empty if none is set.
@@ -188,7 +201,7 @@ impl Notifier {
     /// Sends one test notification, without retries, and returns a summary of the response.
     pub(crate) async fn test(&self, channel: NotificationChannel) -> Result<String, TestError> {
         let setting = self.setting(channel).await.ok_or(TestError::NotSet(channel.as_str()))?;
-        let notification = Notification { console: Arc::clone(&self.name), event: "test", alert: None };
+        let notification = Notification::new(Arc::clone(&self.name), "test", None);
         self.send(channel, &setting, &notification, &mut Outcomes::default())
             .await
             .map_err(|failure| TestError::Failed(failure.why))
@@ -210,7 +223,7 @@ impl Notifier {
                     AlertChange::Updated(_) | AlertChange::Acknowledged(_) => continue,
                 };
                 let console = Arc::clone(&notifier.name);
-                let notification = Notification { console, event: event.as_str(), alert: Some(alert.clone()) };
+                let notification = Notification::new(console, event.as_str(), Some(alert.clone()));
                 for (channel, queue) in [(NotificationChannel::Webhook, &hook), (NotificationChannel::Email, &mail)] {
                     let sends = notifier.ledger().sends_alone(channel.setting_key(), event, &alert);
                     if sends && queue.try_send((notification.clone(), None)).is_err() {
@@ -333,7 +346,8 @@ impl Notifier {
         notification: &Notification,
         outcomes: &mut Outcomes,
     ) -> Result<String, DeliveryError> {
-        match channel {
+        let notification = &Notification { cluster: self.store.cluster_name().await, ..notification.clone() };
+        let result = match channel {
             NotificationChannel::Webhook => {
                 webhook::post(&self.http_agent, setting, self.webhook_format().await, notification).await
             }
@@ -342,10 +356,14 @@ impl Notifier {
                     why: "the stored e-mail settings are corrupt; set them again with `pflex alert email`".into(),
                     is_retryable: false,
                 };
-                let mail = Mail::from_setting(setting).ok_or_else(damaged)?;
-                email::send(&mail, &http_client::system_cas(), notification, outcomes).await
+                match Mail::from_setting(setting) {
+                    Some(mail) => email::send(&mail, &http_client::system_cas(), notification, outcomes).await,
+                    None => Err(damaged()),
+                }
             }
-        }
+        };
+        self.record_attempt(channel, result.as_ref().err().map(|failure| failure.why.as_str()));
+        result
     }
 
     async fn setting(&self, channel: NotificationChannel) -> Option<String> {
@@ -370,25 +388,27 @@ mod tests {
             text: "it does not answer".into(),
         };
         let alert = Alert { id: 3, finding, raised_at_ms: 0, acknowledged: None, resolved_at_ms: None };
-        Notification { console: "mgmt1".into(), event: "raised", alert: Some(alert) }
+        let cluster = ClusterName { id: "7".into(), name: "lab".into() };
+        Notification { cluster, ..Notification::new("mgmt1".into(), "raised", Some(alert)) }
     }
 
     #[test]
     fn only_the_text_for_people_drops_a_repeated_kind() {
         let message = webhook::message(&sample_notification("sds sds2"));
-        assert_eq!(message["text"], "raised: warning: sds2: it does not answer");
+        assert_eq!(message["text"], "[pflex lab] raised: warning: sds2: it does not answer");
+        assert!(message["cluster"] == "lab" && message["cluster_id"] == "7", "{message}");
         assert_eq!(message["alert"]["object"], "sds sds2");
     }
 
     #[tokio::test]
     async fn destinations_are_configurable_and_empty_by_default() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
-        assert_eq!(notifier.destinations().await, Vec::<String>::new());
+        assert!(notifier.channels().await.is_empty());
         assert_eq!(notifier.test(NotificationChannel::Webhook).await, Err(TestError::NotSet("webhook")));
         assert_eq!(notifier.test(NotificationChannel::Email).await, Err(TestError::NotSet("mail server")));
         notifier.set_webhook("https://hook.example/", None).await.unwrap();
-        assert_eq!(notifier.destinations().await, ["https://hook.example/"]);
+        assert_eq!(notifier.channels().await[0].destination, "https://hook.example/");
         notifier.set_webhook("", None).await.unwrap();
-        assert_eq!(notifier.destinations().await, Vec::<String>::new());
+        assert!(notifier.channels().await.is_empty());
     }
 }

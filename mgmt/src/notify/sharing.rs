@@ -68,17 +68,19 @@ impl Sharing {
         Ok(Self { notifier, monitor, caller, lacking: Arc::default() })
     }
 
-    /// Runs `set`, which changes a channel in the database, and passes the result on. Returns whether the cluster has
+    /// Runs `set`, which changes a channel in the database for `who`, and passes the result on. Returns whether the cluster has
     /// it now.
     pub(crate) async fn change(
         &self,
         channel: NotificationChannel,
+        who: &str,
         set: impl Future<Output = Result<(), String>>,
     ) -> Result<bool, String> {
         let mut lacking = self.lacking.lock().await;
         set.await?;
         let Some(caller) = &self.caller else { return Ok(false) };
         let failed = |error: StoreError| error.to_string();
+        self.notifier.store.put_setting(author_key(channel), who.to_owned()).await.map_err(failed)?;
         self.notifier.store.put_setting(sharing_key(channel), CHANGED.to_owned()).await.map_err(failed)?;
         Ok(self.exchange(caller, &mut lacking).await.map_err(failed)?.unwrap_or(false))
     }
@@ -131,16 +133,20 @@ impl Sharing {
         }
         let mut changes = AlertChanges { put, removed, ..AlertChanges::default() };
         let mut own = Vec::new();
+        let mut authors = Vec::new();
         for channel in NotificationChannel::ALL {
             let settings = self.settings(channel).await?;
             let sharing = self.setting(sharing_key(channel)).await?;
             if sharing == CHANGED {
                 changes.set.push(settings.clone());
+                authors.push(self.setting(author_key(channel)).await?);
             } else if lacking.contains(&channel) && sharing != PRIVATE && !settings.settings.is_empty() {
                 changes.offered.push(settings.clone());
             }
             own.push((channel, settings, sharing));
         }
+        authors.dedup();
+        changes.who = authors.join(" and ");
         let request = |is_blind, changes, stale| AlertExchangeRequest {
             console: self.notifier.name.to_string(),
             claims: self.notifier.ledger().claims(is_blind, formatting::now_ms()),
@@ -227,7 +233,7 @@ impl Sharing {
                     alert.finding.text =
                         seen.map_or_else(|| "it is no longer reported".to_owned(), |it| it.finding.text);
                 }
-                let notification = Notification { console: console.into(), event: event.as_str(), alert: Some(alert) };
+                let notification = Notification::new(console.into(), event.as_str(), Some(alert));
                 if queue.try_send((notification, Some(ticket.clone()))).is_err() {
                     self.notifier.ledger().cancel(&ticket);
                 }
@@ -277,5 +283,13 @@ const fn sharing_key(channel: NotificationChannel) -> &'static str {
     match channel {
         NotificationChannel::Webhook => "webhook_sharing",
         NotificationChannel::Email => "email_sharing",
+    }
+}
+
+/// Returns the settings key of the user who last changed a channel here, which the cluster may learn much later.
+const fn author_key(channel: NotificationChannel) -> &'static str {
+    match channel {
+        NotificationChannel::Webhook => "webhook_author",
+        NotificationChannel::Email => "email_author",
     }
 }

@@ -7,8 +7,14 @@ use super::{DeliveryError, Format, Notification};
 use crate::{formatting, http_client};
 
 pub(super) fn message(notification: &Notification) -> Value {
-    let Notification { console, event, alert } = notification;
-    let mut message = json!({"event": event, "console": &**console, "text": notification.summary()});
+    let Notification { console, event, alert, cluster } = notification;
+    let mut message = json!({
+        "event": event,
+        "cluster": cluster.name,
+        "cluster_id": cluster.id,
+        "console": &**console,
+        "text": notification.headline(),
+    });
     if let Some(alert) = alert {
         let finding = &alert.finding;
         message["alert"] = json!({
@@ -165,7 +171,9 @@ mod tests {
     async fn each_chat_service_gets_its_own_json() {
         let notifier = Notifier::new(Store::in_memory(), "mgmt1");
         let (url, mut bodies) = mock_receiver(&[200, 200, 204, 400]).await;
-        let text = "[pflex mgmt1] This is a test notification from the console mgmt1.";
+        let cluster = crate::cluster::ClusterName { id: "7".into(), name: "lab".into() };
+        notifier.store.put_cluster_name(&cluster).await.unwrap();
+        let text = "[pflex lab] This is a test notification from the console mgmt1.";
         for (format, expected) in [
             (Format::Slack, json!({"text": text, "mrkdwn": false})),
             (Format::GoogleChat, json!({"text": text})),
@@ -178,6 +186,9 @@ mod tests {
         notifier.set_webhook(&url, None).await.unwrap();
         let refused = notifier.test(NotificationChannel::Webhook).await.unwrap_err().to_string();
         assert!(refused.ends_with("a format other than `json`"), "{refused}");
+        assert_eq!(notifier.channels().await[0].failure.as_ref().unwrap().why, refused);
+        notifier.set_webhook(&url, Some(Format::Slack)).await.unwrap();
+        assert!(notifier.channels().await[0].failure.is_none(), "the failure was that of other settings");
     }
 
     #[tokio::test]

@@ -61,7 +61,7 @@ impl Collection {
             Self::List(list) => {
                 list.noun().is_some()
                     || matches!(list, List::Users | List::Keys | List::DOMAINS | List::FAULT_SETS | List::SETTINGS)
-                    || matches!(list, List::NODES | List::PROJECTS | List::BACKUPS | List::BACKUP_JOBS)
+                    || matches!(list, List::PROJECTS | List::BACKUPS | List::BACKUP_JOBS)
             }
             Self::Snapshots => true,
         }

@@ -126,6 +126,7 @@ fn routes() -> Routes {
         .route(history_api::PATH, get(history_api::history))
         .route("/api/v1/why", get(rest_api_handlers::why))
         .route("/api/v1/volumes/busiest", get(rest_api_handlers::busiest))
+        .route("/api/v1/alerts/channels", get(rest_api_handlers::channels))
         .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
         .route(backup_download::PATH, get(backup_download::download))
         .route(support_bundle::PATH, get(support_bundle::download))
@@ -139,7 +140,9 @@ fn routes() -> Routes {
                 &format!("/api/v1{}", list.path()),
                 get(move |app, viewer, query| rest_api_handlers::list(list, app, viewer, query)),
             );
-        if let Some(noun) = list.noun() {
+        if list == List::NODES {
+            routes = routes.route("/nodes/{name}", get(page::node_detail::node));
+        } else if let Some(noun) = list.noun() {
             let page =
                 move |app, viewer, name, range| page::object_detail::object(list, noun, app, viewer, name, range);
             routes = routes.route(&format!("{}/{{name}}", list.path()), get(page));

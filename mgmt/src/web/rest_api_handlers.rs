@@ -14,7 +14,7 @@ use axum::{
 };
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
-use pflex_proto::pb::{AuditTokensRequest, WhyRequest};
+use pflex_proto::pb::{AuditTokensRequest, UserRole, WhyRequest};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -145,6 +145,15 @@ pub(super) async fn status(State(app): State<Arc<App>>, viewer: Viewer) -> Respo
 /// Returns the busiest volumes as JSON, as shown on the overview page.
 pub(super) async fn busiest(State(app): State<Arc<App>>, _: Viewer) -> Response {
     Json(app.monitor.view().stats.io.busiest.iter().map(responses::VolumeIo::new).collect::<Value>()).into_response()
+}
+
+/// Returns the notification channels. Even without their secrets, only administrators see them.
+pub(super) async fn channels(State(app): State<Arc<App>>, viewer: Viewer) -> Response {
+    if !viewer.has_role(UserRole::Admin) {
+        return error_response(StatusCode::FORBIDDEN, "only administrators see the notification channels");
+    }
+    Json(app.notifier.channels().await.iter().map(responses::NotificationChannel::new).collect::<Value>())
+        .into_response()
 }
 
 /// Verifies the hash chain of the whole IO token audit log and returns the result.

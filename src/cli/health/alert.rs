@@ -63,6 +63,13 @@ pub(crate) enum Verb {
         #[command(flatten)]
         view: ViewArgs,
     },
+    /// List the notification channels, without their secrets, and the console's last failed delivery on each. Requires
+    /// the admin role.
+    #[command(after_help = "Example:\n  pflex alert channels")]
+    Channels {
+        #[command(flatten)]
+        view: ViewArgs,
+    },
     /// Send a test notification on each configured channel and print the result.
     #[command(after_help = "Example:\n  pflex alert test")]
     Test,
@@ -185,6 +192,13 @@ pub(crate) async fn run(verb: Verb, console: Option<String>, env: &CommandEnv) -
             }
             Ok(())
         }
+        Verb::Channels { view } => {
+            let channels = async || {
+                let channels = fetch_list(&console, "list notification channels", "alerts/channels").await?;
+                Ok(Document::List("notification channels", channels.iter().map(channel_record).collect()))
+            };
+            view.show(env, channels).await
+        }
         Verb::Test => send_test_notifications(&console).await,
         Verb::Webhook { url, format, off: _ } => {
             let given = url.unwrap_or_default();
@@ -239,14 +253,17 @@ async fn send_test_notifications(console: &Console) -> Result<(), Failure> {
 }
 
 async fn fetch_alerts(console: &Console) -> Result<Vec<Json>, Failure> {
-    let answer = console.get(LIST, "alerts").await?;
-    let Json::Array(alerts) = answer else {
+    fetch_list(console, LIST, "alerts").await
+}
+
+async fn fetch_list(console: &Console, what: &str, path: &str) -> Result<Vec<Json>, Failure> {
+    let Json::Array(rows) = console.get(what, path).await? else {
         return Err(Failure::new(
             Exit::Failed,
-            format!("{LIST}: unexpected reply; the console runs a different version than this command"),
+            format!("{what}: unexpected reply; the console runs a different version than this command"),
         ));
     };
-    Ok(alerts)
+    Ok(rows)
 }
 
 fn find_alert(alerts: &[Json], id: u64) -> Result<Json, Failure> {
@@ -279,4 +296,14 @@ fn record(alert: &Json) -> Record {
         .detail("rule", "RULE", text("rule"))
         .detail("acknowledged_by", "ACKNOWLEDGED BY", text("acknowledged_by").filter(|who| !who.is_empty()))
         .detail("resolved_at", "RESOLVED", text("resolved_at"))
+}
+
+fn channel_record(channel: &Json) -> Record {
+    let text = |key: &str| channel[key].as_str().map(ToOwned::to_owned);
+    Record::new(text("name").unwrap_or_default())
+        .column("name", "NAME", text("name"))
+        .column("destination", "DESTINATION", text("destination"))
+        .column("format", "FORMAT", text("format"))
+        .column("failed_at", "FAILED", text("failed_at"))
+        .column("failure", "FAILURE", text("failure"))
 }

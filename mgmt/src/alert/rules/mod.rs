@@ -10,7 +10,7 @@ use pflex_proto::{
     pb::Reason,
 };
 
-use super::{Finding, Severity};
+use super::{Alert, Finding, Severity, node_failures};
 use crate::{
     cluster::{Certificate, ClusterPoll},
     formatting::duration,
@@ -74,9 +74,9 @@ const HOUR_MS: u64 = 3_600_000;
 /// How long before a certificate expires an alert is raised: the time needed to get one from an external CA.
 const CERTIFICATE_WARNING_MS: u64 = 21 * 24 * HOUR_MS;
 
-/// Evaluates all alert rules on one cluster poll.
-pub(crate) fn findings(poll: &ClusterPoll) -> Vec<Finding> {
-    let mut found = from_reasons(&poll.status.reasons);
+/// Evaluates all alert rules on one cluster poll, given the alerts that are `open`.
+pub(crate) fn findings(poll: &ClusterPoll, open: &[Alert]) -> Vec<Finding> {
+    let mut found = node_failures::alerts(&poll.status.reasons, open);
     if !poll.status.has_codes && !poll.status.members.is_empty() {
         let text = "the MDM leader's release is too old for this console, which may miss faults; upgrade the MDMs";
         found.push(finding(Rule::Reason, "MDM leader", Severity::Warning, text));
@@ -87,7 +87,7 @@ pub(crate) fn findings(poll: &ClusterPoll) -> Vec<Finding> {
 }
 
 /// Turns the MDM's findings into alerts. Those with the same rule and object share one.
-pub(crate) fn from_reasons(reasons: &[Reason]) -> Vec<Finding> {
+pub(crate) fn from_reasons<'a>(reasons: impl IntoIterator<Item = &'a Reason>) -> Vec<Finding> {
     let mut found = BTreeMap::<_, Finding>::new();
     for reason in reasons {
         let Some((rule, severity)) = rule_of(reason) else { continue };
@@ -110,16 +110,18 @@ pub(crate) fn from_reasons(reasons: &[Reason]) -> Vec<Finding> {
     found.into_values().collect()
 }
 
-/// An alert is critical already when one more failure would make the cluster so.
+/// A failure has the severity that `pflex status` gives it. Only space and scrubs alert earlier.
 fn rule_of(reason: &Reason) -> Option<(Rule, Severity)> {
     Some(match reason.known_code() {
-        Some(Code::QuorumAtRisk | Code::NoQuorum) => (Rule::Quorum, Severity::Critical),
+        _ if reason.planned => return None,
+        Some(Code::QuorumAtRisk) => (Rule::Quorum, Severity::Warning),
+        Some(Code::NoQuorum) => (Rule::Quorum, Severity::Critical),
         Some(Code::ServerDown | Code::ServerStale | Code::ServerAwaited) => (Rule::Server, Severity::Warning),
         Some(Code::ClientDown) => (Rule::Client, Severity::Warning),
         Some(Code::PgsUnavailable | Code::ShardsUnavailable | Code::WritesBlocked) => {
             (Rule::Unavailable, Severity::Critical)
         }
-        Some(Code::PgsLastReplica) => (Rule::Redundancy, Severity::Critical),
+        Some(Code::PgsLastReplica) => (Rule::Redundancy, Severity::Warning),
         Some(Code::PgsDegraded) => (Rule::Degraded, Severity::Warning),
         Some(Code::PoolFilling) => (Rule::Capacity, Severity::Warning),
         Some(Code::PoolNearlyFull) => (Rule::Capacity, Severity::Critical),

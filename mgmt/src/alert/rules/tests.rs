@@ -5,6 +5,10 @@ use pflex_proto::pb::ClusterMember;
 use super::*;
 use crate::alert::{AlertChange, AlertTracker};
 
+fn findings(poll: &ClusterPoll) -> Vec<Finding> {
+    super::findings(poll, &[])
+}
+
 fn found(poll: &ClusterPoll) -> Vec<(Rule, Severity)> {
     findings(poll).into_iter().map(|finding| (finding.rule, finding.severity)).collect()
 }
@@ -35,7 +39,7 @@ fn test_auto_resolve_on_recovery() {
 fn each_finding_raises_the_alert_of_its_code() {
     for (code, rule, severity) in [
         (Code::PgsDegraded, Rule::Degraded, Severity::Warning),
-        (Code::PgsLastReplica, Rule::Redundancy, Severity::Critical),
+        (Code::PgsLastReplica, Rule::Redundancy, Severity::Warning),
         (Code::WritesBlocked, Rule::Unavailable, Severity::Critical),
         (Code::PoolNearlyFull, Rule::Capacity, Severity::Critical),
         (Code::PoolFull, Rule::NoRoom, Severity::Critical),
@@ -123,7 +127,7 @@ fn alerts_follow_the_codes_and_not_the_words() {
     assert_eq!(
         found,
         [
-            ("quorum-at-risk", "cluster", "critical"),
+            ("quorum-at-risk", "cluster", "warning"),
             ("capacity", "pool p", "warning"),
             ("cluster-reason", "sds s1", "critical")
         ]

@@ -80,7 +80,8 @@ async fn set_webhook(call: Call<'_>) -> Result<Done, ActionError> {
     let url = webhook_url(call.params, &set);
     let format = Some(call.params.raw("format").trim()).filter(|format| !format.is_empty());
     let format = format.map(str::parse).transpose().map_err(|why| ActionError::InvalidValue(why).at("format"))?;
-    let changed = call.app.sharing.change(NotificationChannel::Webhook, call.app.notifier.set_webhook(url, format));
+    let change = call.app.notifier.set_webhook(url, format);
+    let changed = call.app.sharing.change(NotificationChannel::Webhook, &call.viewer.name, change);
     let is_shared = changed.await.map_err(|why| ActionError::InvalidValue(why).at("url"))?;
     Ok(done(if url.is_empty() { "The webhook is disabled." } else { "Alerts are now sent to the webhook." }, is_shared))
 }
@@ -89,7 +90,8 @@ async fn set_email(call: Call<'_>) -> Result<Done, ActionError> {
     call.recheck_role(UserRole::Admin).await?;
     let set = call.app.notifier.mail().await;
     let mail = mail(&with_current_values(call.params, set.as_ref()), set.as_ref())?;
-    let changed = call.app.sharing.change(NotificationChannel::Email, call.app.notifier.set_email(mail.as_ref()));
+    let change = call.app.notifier.set_email(mail.as_ref());
+    let changed = call.app.sharing.change(NotificationChannel::Email, &call.viewer.name, change);
     let is_shared = changed.await.map_err(ActionError::InvalidValue)?;
     Ok(match mail {
         Some(mail) => done(&format!("Alerts are mailed to {}.", mail.recipients()), is_shared),

@@ -97,9 +97,12 @@ function follow() {
 showTimes(document);
 if (document.body.dataset.follow) {
   document.getElementById("zone").textContent = `Times in ${zone.resolvedOptions().timeZone}`;
-  // On a phone the menu scrolls sideways, and the current entry may start out of sight.
-  const entry = document.querySelector("header nav [aria-current]");
-  if (entry) entry.parentNode.scrollLeft = entry.offsetLeft - (innerWidth - entry.offsetWidth) / 2;
+  // On a phone the menu is folded up. Without this script it stays open.
+  const toggle = document.getElementById("menu-toggle");
+  const unfold = (isOpen) => toggle.setAttribute("aria-expanded", isOpen);
+  toggle.addEventListener("click", () => unfold(toggle.getAttribute("aria-expanded") !== "true"));
+  toggle.hidden = false;
+  unfold(false);
   follow();
   document.addEventListener("visibilitychange", follow);
   // A hidden tab has no event stream, but its title is still visible.

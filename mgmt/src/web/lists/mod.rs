@@ -30,12 +30,12 @@ use storage_rows::RowContext;
 use table::Table;
 
 use super::App;
-use crate::{cluster::Caller, login::Viewer};
+use crate::{cluster::Caller, formatting, login::Viewer};
 
 /// Row limits for the console's lists that grow without bound, such as events.
 const MAX_EVENTS: u32 = 4_096;
 const MAX_ALERTS: u32 = 5_000;
-const MAX_LINKS: u32 = 4_096;
+pub(super) const MAX_LINKS: u32 = 4_096;
 const MAX_TOKENS: u32 = 1_000;
 
 /// Identifies one of the console's object lists, such as volumes or pools.
@@ -169,6 +169,7 @@ impl List {
             Self::Devices => Some("device"),
             Self::Clients => Some("sdc"),
             Self::Schedules => Some("schedule"),
+            Self::NODES => Some("node"),
             Self::Offsite(list) => list.noun(),
             Self::Members
             | Self::Rebuilds
@@ -197,14 +198,12 @@ impl List {
                 | Self::PlacementGroups
                 | Self::Mappings
                 | Self::Limits
-                | Self::Links
                 | Self::Tokens
                 | Self::RefusedTokens
                 | Self::Schedules
                 | Self::Attachments
                 | Self::Hosts
                 | Self::Gateways
-                | Self::NODES
                 | Self::DOMAINS
                 | Self::FAULT_SETS
                 | Self::JOIN_TOKENS
@@ -225,7 +224,7 @@ impl List {
             Self::Tokens => &[Self::RefusedTokens, Self::Members],
             Self::RefusedTokens => &[Self::Tokens],
             Self::Limits => &[Self::Members],
-            Self::Links => &[Self::Servers, Self::Clients, Self::Members],
+            Self::Links => &[Self::NODES, Self::Servers, Self::Clients, Self::Members],
             Self::Users => &[Self::Keys],
             Self::Keys => &[Self::Users],
             Self::Volumes => &[Self::Mappings, Self::Attachments, Self::Schedules],
@@ -334,7 +333,7 @@ impl List {
         let mut warning = None;
         let with_labels = |labels| RowContext::new(&poll, &view.stats, labels);
         let rows = match self {
-            Self::Admin(list) => return list.table(caller).await,
+            Self::Admin(list) => return list.table(caller, name, &view.stats).await,
             Self::Offsite(list) => return list.table(app, viewer, name).await,
             Self::Hosts | Self::Gateways => return nvme::table(self, viewer).await,
             Self::Volumes => {
@@ -441,7 +440,14 @@ async fn events(caller: &Caller, query: &table::Query) -> Result<Table, MdmError
     let is_numeric = query.q.starts_with(|c: char| c.is_ascii_digit());
     let limit = if is_numeric || query.format == "csv" { u32::MAX } else { MAX_EVENTS };
     let text = if is_numeric { String::new() } else { query.q.clone() };
-    let reply = caller.events(ListEventsRequest { limit, text, ..Default::default() }).await?;
+    let least_severity = Some(query.severity.clone()).filter(|it| ["warning", "critical"].contains(&it.as_str()));
+    let least_severity = least_severity.unwrap_or_default();
+    let since_ms = query
+        .hours
+        .parse()
+        .map_or(0, |hours: u64| formatting::now_ms().saturating_sub(hours.saturating_mul(3_600_000)));
+    let reply =
+        caller.events(ListEventsRequest { limit, text, least_severity, since_ms, ..Default::default() }).await?;
     let warning = reply.more.then(|| {
         format!("these are the newest {} events; search by text or date, or export all as CSV", reply.events.len())
     });

@@ -5,7 +5,8 @@ use super::List;
 /// Returns the keys of the columns that answer the first questions; empty if the page shows all, in their order.
 const fn keys(list: List) -> &'static str {
     match list {
-        List::Volumes => "name health size_bytes allocated_bytes iops bytes_per_second pool mapped_to labels",
+        List::Volumes => "name health size_bytes allocated_bytes iops bytes_per_second p99_us pool mapped_to labels",
+        List::NODES => "name state used_bytes iops bytes_per_second daemons address fault_set releases",
         List::Pools => {
             "name state fullness used_bytes writable_bytes provisioned_bytes filling_percent nearly_full_percent iops \
              bytes_per_second copies erasure failures_survived overhead labels"
@@ -16,6 +17,7 @@ const fn keys(list: List) -> &'static str {
         }
         List::Clients => "name state approved volumes iops bytes_per_second address version labels",
         List::Schedules => "name state secure every_minutes at on time_zone keep next_at volumes failure labels",
+        List::Members => "mdm node role state lag address",
         List::Alerts => "id state severity object text raised_at resolved_at acknowledged_by",
         List::BACKUP_TARGETS => "name state url workers encrypted newest_metadata_at problem",
         List::BACKUP_JOBS => "id kind state target volumes done_bytes bytes_per_second created_at problem",

@@ -27,7 +27,7 @@ pub(super) fn yes_or_no(truth: bool) -> Text {
 }
 
 /// Returns a table cell that links to a named object's console page.
-pub(super) fn link(list: List, name: &str) -> Text {
+pub(crate) fn link(list: List, name: &str) -> Text {
     Text::Link(name.to_owned(), format!("{}/{}", list.path(), crate::web::percent_encode(name)))
 }
 
@@ -78,6 +78,15 @@ pub(crate) fn device_state(device: &Device) -> &'static str {
         (true, Some(_)) => "draining",
         (true, None) if !device.slow.is_empty() => "slow",
         (true, None) => "in service",
+    }
+}
+
+pub(crate) fn link_tone(link: &Link) -> Tone {
+    match link.state() {
+        LinkState::Ok if link.avoided => Tone::Busy,
+        LinkState::Ok => Tone::Good,
+        LinkState::Lossy | LinkState::DropsLarge => Tone::Warning,
+        LinkState::Down => Tone::Bad,
     }
 }
 
@@ -149,6 +158,7 @@ rows! {
         "state", "State": TEXT = state(&member.state),
         "lag", "Lag": INTEGER = member.lag,
         "address", "Address": TEXT = address,
+        "node", "Node": TEXT = if member.node.is_empty() { Text::from("") } else { link(List::NODES, &member.node) },
     }
 
     pub(super) USER_COLUMNS, fn user_row(user: &UserRow) {
@@ -204,16 +214,10 @@ rows! {
     }
 
     pub(super) LINK_COLUMNS, fn link_row(link: &Link) {
-        let tone = match link.state() {
-            LinkState::Ok if link.avoided => Tone::Busy,
-            LinkState::Ok => Tone::Good,
-            LinkState::Lossy | LinkState::DropsLarge => Tone::Warning,
-            LinkState::Down => Tone::Bad,
-        };
         "from", "From": TEXT = &link.from,
         "to", "To": TEXT = &link.to,
         "address", "Address": TEXT = &link.address,
-        "state", "State": TEXT = Text::State(link.state_label().to_owned(), tone),
+        "state", "State": TEXT = Text::State(link.state_label().to_owned(), link_tone(link)),
         "loss_percent", "Loss": INTEGER = Integer::Percent(link.loss_percent()),
         "rtt_us", "Round trip": IF_KNOWN = link.rtt_us.map(|us| Integer::Micros(us.into())),
         "probes", "Probes in 10 s": INTEGER = u64::from(link.probes),

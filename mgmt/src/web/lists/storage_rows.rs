@@ -39,6 +39,7 @@ rows! {
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
         "project", "Project": TEXT = &volume.project,
+        "p99_us", "Latency p99": IF_KNOWN = context.stats.p99_us(Object::Volume(volume.id)).map(Integer::Micros),
     }
 
     pub(super) POOL_COLUMNS, fn pool(row: &PoolRow, pool: &Pool, context: &RowContext<'_>) {
@@ -183,21 +184,28 @@ impl<'a> RowContext<'a> {
         }
     }
 
-    /// Sums the devices that have reported. The capacity of the others is left out, or it would appear to be free.
     fn usage(&self, devices: &[Device]) -> Option<Integer> {
-        let reported = |device: &Device| Some((self.stats.device_used_bytes(device.id)?, device.capacity_bytes));
-        let sum = devices.iter().filter_map(reported).reduce(|a, b| (a.0 + b.0, a.1 + b.1));
-        sum.map(|(used, capacity)| Integer::Usage(used, capacity))
+        usage(self.stats, devices)
     }
 
-    /// Rates are rounded up, so that only an idle object shows 0.
     fn io(&self, object: Object) -> [Option<Integer>; 2] {
-        match self.stats.current(object) {
-            Some(io) => {
-                [Integer::Iops(io.iops.ceil() as u64), Integer::Bandwidth(io.bytes_per_second.ceil() as u64)].map(Some)
-            }
-            None => [None, None],
-        }
+        io(self.stats, [object].into_iter())
+    }
+}
+
+/// Sums the devices that have reported. The capacity of the others is left out, or it would appear to be free.
+pub(super) fn usage(stats: &ComponentStats, devices: &[Device]) -> Option<Integer> {
+    let reported = |device: &Device| Some((stats.device_used_bytes(device.id)?, device.capacity_bytes));
+    let sum = devices.iter().filter_map(reported).reduce(|a, b| (a.0 + b.0, a.1 + b.1));
+    sum.map(|(used, capacity)| Integer::Usage(used, capacity))
+}
+
+/// Sums the objects that have reported. Rates are rounded up, so that only idle objects show 0.
+pub(super) fn io(stats: &ComponentStats, objects: impl Iterator<Item = Object>) -> [Option<Integer>; 2] {
+    let rates = objects.filter_map(|object| stats.current(object)).map(|io| (io.iops, io.bytes_per_second));
+    match rates.reduce(|a, b| (a.0 + b.0, a.1 + b.1)) {
+        Some((iops, bytes)) => [Integer::Iops(iops.ceil() as u64), Integer::Bandwidth(bytes.ceil() as u64)].map(Some),
+        None => [None, None],
     }
 }
 

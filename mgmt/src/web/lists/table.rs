@@ -115,6 +115,9 @@ pub(crate) struct Query {
     pub(crate) down: String,
     pub(crate) page: String,
     pub(crate) format: String,
+    /// Only for events: the least severity, and how far to look back.
+    pub(crate) severity: String,
+    pub(crate) hours: String,
 }
 
 impl Query {
@@ -127,7 +130,12 @@ impl Query {
     }
 
     pub(crate) fn query_string(&self, sort: &str, down: bool, page: usize) -> String {
-        format!("?q={}&sort={}&down={}&page={page}", percent_encode(&self.q), percent_encode(sort), u8::from(down))
+        let mut text =
+            format!("?q={}&sort={}&down={}&page={page}", percent_encode(&self.q), percent_encode(sort), u8::from(down));
+        for (key, value) in [("severity", &self.severity), ("hours", &self.hours)] {
+            text.extend((!value.is_empty()).then(|| format!("&{key}={}", percent_encode(value))));
+        }
+        text
     }
 }
 
@@ -206,7 +214,7 @@ impl Cell {
     /// label.
     fn contains(&self, filter: &str) -> bool {
         // Rows must not come and go with their load.
-        if matches!(self, Self::Integer(Integer::Iops(_) | Integer::Bandwidth(_))) {
+        if matches!(self, Self::Integer(Integer::Iops(_) | Integer::Bandwidth(_) | Integer::Micros(_))) {
             return false;
         }
         self.text().to_lowercase().contains(filter)
@@ -254,11 +262,11 @@ impl Cell {
         match self {
             Self::Integer(integer) => match integer {
                 Integer::Number(_) | Integer::Bytes(_) | Integer::Limit(..) => Some("number"),
-                Integer::Percent(_) | Integer::Iops(_) | Integer::Bandwidth(_) => Some("number"),
+                Integer::Percent(_) | Integer::Iops(_) | Integer::Bandwidth(_) | Integer::Micros(_) => Some("number"),
                 Integer::Usage(..) | Integer::PoolUsage(..) | Integer::Allocated(..) | Integer::Progress(..) => {
                     Some("fill")
                 }
-                Integer::Millis(_) | Integer::Micros(_) => None,
+                Integer::Millis(_) => None,
             },
             Self::Text(Text::Link(..) | Text::Id(_)) => Some("name"),
             Self::Text(Text::Plain(_) | Text::State(..) | Text::Names(_)) | Self::Time(_) | Self::Duration(_) => None,

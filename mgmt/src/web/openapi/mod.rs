@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use super::{
     action::{Action, Field, FieldKind, actions},
     api_collections::Collection,
-    lists::columns::Column,
+    lists::{List, columns::Column},
 };
 use crate::metric_downsampling::Metric;
 use schemas::{Schema as _, array, reference, text};
@@ -24,7 +24,7 @@ struct Route {
     content: fn() -> Value,
 }
 
-const OTHER_ROUTES: [Route; 9] = [
+const OTHER_ROUTES: [Route; 10] = [
     Route {
         path: "/api/v1/status",
         id: "getStatus",
@@ -59,6 +59,13 @@ const OTHER_ROUTES: [Route; 9] = [
         summary: "The volumes with the most traffic now, and their clients",
         parameters: &[],
         content: || json_content(array(responses::VolumeIo::schema())),
+    },
+    Route {
+        path: "/api/v1/alerts/channels",
+        id: "listNotificationChannels",
+        summary: "Where alerts are sent, without secrets; for administrators",
+        parameters: &[],
+        content: || json_content(array(responses::NotificationChannel::schema())),
     },
     Route {
         path: "/api/v1/tokens/audit",
@@ -159,6 +166,7 @@ pub(super) fn document() -> Value {
 
 fn list_parameters(collection: Collection) -> &'static [&'static str] {
     match collection {
+        Collection::List(List::Events) => &["q", "sort", "down", "format", "severity", "hours"],
         Collection::List(_) => &["q", "sort", "down", "format"],
         Collection::Snapshots => &["volume", "q", "sort", "down", "format"],
     }
@@ -222,6 +230,10 @@ fn query(names: &[&str], columns: &[Column]) -> Value {
                 json!({"anyOf": [choice(vec!["json", "csv"]), {"type": "string", "maxLength": 0}]}),
             ),
             "volume" => ("Only those of this volume, which may have been deleted", text()),
+            "severity" => {
+                ("Only events of this severity or a higher one", or_ignored(choice(vec!["warning", "critical"])))
+            }
+            "hours" => ("Only the events of this many last hours, if it is a whole number", text()),
             "metric" => ("The metric", choice(Metric::ALL.map(Metric::as_str).to_vec())),
             "range_s" => ("How many seconds to look back; 3600 by default", u64::schema()),
             "object" => ("The object's kind and name, like `volume db`", text()),

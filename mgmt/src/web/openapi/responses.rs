@@ -8,6 +8,7 @@ use crate::{
     cluster::{self, ClusterPoll, ClusterView},
     formatting,
     metric_downsampling::Point,
+    notify::ChannelSummary,
     object_history::{self, OBJECT_METRICS},
 };
 
@@ -111,6 +112,14 @@ responses! {
         "reads_per_second": f64 = io.reads_per_second,
         "writes_per_second": f64 = io.writes_per_second,
         "bytes_per_second": f64 = io.bytes_per_second,
+    }
+    NotificationChannel(channel: &ChannelSummary) {
+        "name", "`webhook` or `email`": String = channel.name,
+        "destination", "Of a webhook, only the host": String = &channel.destination,
+        "format": Option<String> = channel.format.map(|format| format.as_str().to_owned()),
+        "failed_at", "This console's last attempt, if it failed": Option<Timestamp> =
+            channel.failure.as_ref().map(|failure| Timestamp(failure.at_ms)),
+        "failure": Option<String> = channel.failure.as_ref().map(|failure| failure.why.clone()),
     }
     TokenAudit(audit: &pb::AuditTokensReply) {
         "records": u64 = audit.records,

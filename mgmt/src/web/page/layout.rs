@@ -5,11 +5,11 @@ use axum::{
     response::{Html, IntoResponse as _, Response},
 };
 use maud::{DOCTYPE, Markup, html};
-use pflex_proto::{ids::ClusterId, pb::ClusterStatus};
+use pflex_proto::health::Severity;
 
 use super::{menu::menu, prose::prose};
 use crate::{
-    cluster::ClusterView,
+    cluster::{ClusterName, ClusterView},
     formatting,
     login::Viewer,
     web::{
@@ -17,9 +17,6 @@ use crate::{
         lists::{List, rows::role_name},
     },
 };
-
-/// Leading characters of the cluster's id that identify it in the header.
-const SHORT_ID_CHARS: usize = 8;
 
 /// A console page's own content, without the header and menu that all pages share.
 pub(crate) struct Page<'a> {
@@ -34,7 +31,7 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     let view = viewer.view(app);
     let notice = viewer.session.as_ref().filter(|_| !viewer.is_live).and_then(|session| session.take_notice());
     let open = view.alerts.iter().filter(|alert| alert.acknowledged.is_none()).count();
-    let cluster = view.poll.as_ref().and_then(|poll| cluster_name(&poll.status));
+    let cluster = view.poll.as_ref().map(|poll| ClusterName::of(&poll.status).name).filter(|name| !name.is_empty());
     let body = html! {
         a.skip href="#main" { "Skip to content" }
         header { div.menu {
@@ -73,14 +70,6 @@ pub(crate) fn page(app: &App, viewer: &Viewer, page: Page<'_>) -> Response {
     Html(document(&title.join(" · "), icon, true, &body).into_string()).into_response()
 }
 
-/// Returns the cluster's name, or the start of its id if it has none.
-fn cluster_name(status: &ClusterStatus) -> Option<String> {
-    if !status.name.is_empty() {
-        return Some(status.name.clone());
-    }
-    Some(ClusterId::from_slice(&status.cluster_id).ok()?.to_string().chars().take(SHORT_ID_CHARS).collect())
-}
-
 /// Returns the cluster's health for the browser tab's title, and the name of the tab's icon.
 fn tab_health(is_unresponsive: bool, health: &str) -> (&'static str, &'static str) {
     match health {
@@ -95,6 +84,7 @@ fn tab_health(is_unresponsive: bool, health: &str) -> (&'static str, &'static st
 /// Renders the one-line cluster health summary at the top of console pages.
 fn health_line(view: &ClusterView, viewer_has_alerts: bool) -> Markup {
     let health = view.poll.as_ref().map_or("", |reading| reading.health());
+    let reasons = view.poll.as_ref().map_or(&[][..], |poll| &poll.status.reasons);
     html! {
         @if let Some((since_ms, why)) = &view.unresponsive {
             span.state.bad { "not responding" }
@@ -106,7 +96,12 @@ fn health_line(view: &ClusterView, viewer_has_alerts: bool) -> Markup {
             span class={ "state " (crate::web::lists::table::Tone::from_state(health).class()) } { (health) }
             @match view.alerts.first() {
                 Some(alert) => { " " (prose(&alert.finding.object)) ": " (prose(&alert.finding.text)) },
-                None if viewer_has_alerts => " No open alerts.",
+                None if viewer_has_alerts => {
+                    " No open alerts."
+                    @if let Some(reason) = reasons.iter().find(|reason| reason.level() > Severity::Info) {
+                        " " (prose(&reason.object)) ": " (prose(&reason.cause))
+                    }
+                },
                 None => "",
             }
         }

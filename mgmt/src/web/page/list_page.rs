@@ -11,8 +11,10 @@ use pflex_admin::mdm_read;
 use pflex_proto::pb::{AuditTokensRequest, UserRole};
 
 use super::{
+    channels_section,
     form_submission::unreadable_page,
     layout::{self, Page},
+    link_matrix,
     list_table::ListTable,
     offsite_sections,
     overview::{alert_cards, list_picture, page_without_leader},
@@ -33,6 +35,11 @@ use crate::{
     },
 };
 
+const SEVERITIES: [(&str, &str); 3] =
+    [("", "Any severity"), ("warning", "Warning or critical"), ("critical", "Critical")];
+const PERIODS: [(&str, &str); 4] =
+    [("", "Any time"), ("1", "Last hour"), ("24", "Last 24 hours"), ("168", "Last 7 days")];
+
 /// Serves the console page that lists objects of one kind.
 pub(crate) async fn list(
     list: List,
@@ -51,12 +58,6 @@ pub(crate) async fn list(
         Err(error) => return unreadable_page(list, &app, &viewer, &error),
     };
     let view = viewer.view(&app);
-    // A webhook URL may contain a secret, so only administrators see it.
-    let told = if list == List::Alerts && viewer.has_role(UserRole::Admin) {
-        Some(app.notifier.destinations().await)
-    } else {
-        None
-    };
     let bar = bulk::bar(list, &viewer);
     let rows = {
         let menu = |row: &[Cell]| RowMenu::of_row(list, row, &app, &viewer);
@@ -73,9 +74,11 @@ pub(crate) async fn list(
             }
         }
         (list_picture(list, &view))
-        @if let Some(told) = &told { p.hint {
-            @if told.is_empty() { "No notification channel is configured; alerts appear only here." } @else { "Alerts go to " (told.join(" and ")) "." }
-        } }
+        @if list == List::Alerts { (channels_section::section(&app, &viewer, &view).await) }
+        @if list == List::Links {
+            section #matrix data-live { (link_matrix::section(&viewer).await) }
+            h2 { "All links" }
+        }
         div #warning data-live {
             @if let Some(warning) = &table.warning { p.notice.bad { "Warning: " (prose(warning)) } }
         }
@@ -101,12 +104,26 @@ pub(crate) async fn list(
                 input type="search" name="q" value=(query.q) autocomplete="off" autocapitalize="off"
                     placeholder=(if has_labels { "Filter by text or key=value" } else { "Filter" });
             }
+            @if list == List::Events {
+                (choice("severity", "Severity", &query.severity, &SEVERITIES))
+                (choice("hours", "Period", &query.hours, &PERIODS))
+            }
             button.plain { "Apply" }
         }
         @if let Some(bar) = bar { (bar) }
         section #rows data-live { (rows) }
     };
     layout::page(&app, &viewer, Page { title: list.title(), menu_path: list.path(), body })
+}
+
+/// Renders a part of the filter that has fixed values.
+fn choice(name: &str, label: &str, chosen: &str, options: &[(&str, &str)]) -> Markup {
+    html! { label.choice {
+        span.hidden { (label) }
+        select name=(name) {
+            @for (value, text) in options { option value=(value) selected[*value == chosen] { (text) } }
+        }
+    } }
 }
 
 /// Renders the integrity check of the IO token audit log. It verifies the whole log, so automatic page refreshes skip

@@ -18,8 +18,9 @@ pub(crate) const ROWS_PER_PAGE: usize = 100;
 /// Maximum labels in a row; the object's page has them all.
 const MAX_LABELS: usize = 3;
 /// Columns that are left out while no row has a value.
-const OPTIONAL: [&str; 15] = [
+const OPTIONAL: [&str; 16] = [
     LABELS,
+    "node",
     "remark",
     "failure",
     "problem",

@@ -36,8 +36,10 @@ const GROUPS: [(&str, &[Entry]); 5] = [
     (
         "Hardware",
         &[
+            ("/nodes", "M3.5 1.5h9v13h-9zM6 4.5h4M6 7h4M8 11.5v.01"),
             ("/servers", "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h1M4.5 11.25h1"),
             ("/devices", "M2 9l2-6h8l2 6v4H2zM2 9h12M10.5 11h1"),
+            ("/links", "M2 2h12v12H2zM2 6h12M2 10h12M6 2v12M10 2v12"),
             ("/rebuilds", "M13.5 7a5.6 5.6 0 0 0-10.5-1.5M2.5 2.5v3h3M2.5 9A5.6 5.6 0 0 0 13 10.5M13.5 13.5v-3h-3"),
         ],
     ),
@@ -74,7 +76,8 @@ pub(super) fn menu(path: &str, open_alerts: usize, may_view: impl Fn(List) -> bo
     };
     let others = List::ALL.into_iter().filter(|list| list.is_in_menu() && !is_grouped(list.path()));
     html! {
-        nav aria-label="Pages" {
+        button #menu-toggle .plain type="button" aria-controls="pages" hidden { "Menu" }
+        nav #pages aria-label="Pages" {
             @for (title, entries) in GROUPS {
                 @if !title.is_empty() && entries.iter().any(|entry| link(*entry).is_some()) { span.menu-group { (title) } }
                 @for entry in entries.iter().copied().filter_map(&link) { (entry) }

@@ -9,7 +9,7 @@ use axum::{
 };
 use maud::{Markup, html};
 use pflex_admin::mdm_read;
-use pflex_common::mdm::MdmError;
+use pflex_common::{display::names::format_names, mdm::MdmError};
 use pflex_proto::pb::{ListEventsRequest, ListRequest, UserRole};
 
 use super::{
@@ -23,7 +23,7 @@ use super::{
     why::render_explanation,
 };
 use crate::{
-    cluster::{ClusterPoll, explain, recent_events},
+    cluster::{ClusterPoll, IoTotals, explain, recent_events},
     login::Viewer,
     web::{
         App,
@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-const MAX_EVENTS: usize = 30;
+pub(super) const MAX_EVENTS: usize = 30;
 
 pub(crate) async fn object(
     list: List,
@@ -62,7 +62,7 @@ pub(crate) async fn object(
     let known = view.poll.clone().unwrap_or_default();
     let mappings = mappings_section::section(list, &name, &viewer, &known, &view.stats.io.attachments).await;
     let volume = match list {
-        List::Volumes => match volume_sections(&name, &viewer, &known).await {
+        List::Volumes => match volume_sections(&name, &viewer, &known, &view.stats.io).await {
             Ok(sections) => sections,
             Err(error) => return unreadable_page(list, &app, &viewer, &error),
         },
@@ -84,16 +84,15 @@ pub(crate) async fn object(
                 (facts(list, row))
                 @if let Some(volume) = &volume { (volume.facts) }
             }
-            @if let Some(volume) = &volume { (volume.moving) }
+            @if let Some(volume) = &volume { (volume.throttled) (volume.moving) }
         }
-        (forms(FormLocation::Object(list), &name, row, &app, &viewer).await)
+        section #why data-live aria-label="Health details" { (or_error(explanation)) }
         (charts::section(list, &name, &app, &viewer, &range).await)
+        (forms(FormLocation::Object(list), &name, row, &app, &viewer).await)
         @if let Some(contents) = contents { section #contents data-live { (or_error(contents)) } }
         @if let Some(volume) = &volume { section #connect data-live { (volume.connect) } }
         @if let Some(mappings) = mappings { section #mappings data-live { (or_error(mappings)) } }
         @if let Some(volume) = &volume { section #snapshots data-live { (volume.tree) } }
-        h2 { "Health details" }
-        section #why data-live { (or_error(explanation)) }
         h2 { "Recent events" }
         section #events data-live { (or_error(events)) }
     };
@@ -103,12 +102,18 @@ pub(crate) async fn object(
 /// The parts that only a volume's page has.
 struct VolumeSections {
     facts: Markup,
+    throttled: Markup,
     moving: Markup,
     connect: Markup,
     tree: Markup,
 }
 
-async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Result<Option<VolumeSections>, MdmError> {
+async fn volume_sections(
+    name: &str,
+    viewer: &Viewer,
+    poll: &ClusterPoll,
+    io: &IoTotals,
+) -> Result<Option<VolumeSections>, MdmError> {
     let request = ListRequest { stale: false, name: name.to_owned(), brief: false };
     let Some(volume) = mdm_read!(viewer.caller, Admin.list_volumes(request))?.volumes.pop() else {
         return Ok(None);
@@ -120,7 +125,12 @@ async fn volume_sections(name: &str, viewer: &Viewer, poll: &ClusterPoll) -> Res
     let facts = html! { (facts) (offsite_sections::volume_facts(&volume, &poll.offsite, viewer.role)) };
     let moving = move_section::section(name, viewer).await.unwrap_or_default();
     let connect = connect_section::section(&volume, poll, viewer.has_role(UserRole::Operator));
-    Ok(Some(VolumeSections { facts, moving, connect, tree }))
+    let clients: Vec<_> =
+        io.throttled.iter().filter(|(id, _)| *id == volume.id).map(|(_, name)| name.as_str()).collect();
+    let throttled = html! { @if !clients.is_empty() {
+        p.moving { span.state.busy { "throttled" } "Its limits delay requests on " (format_names(&clients)) "." }
+    } };
+    Ok(Some(VolumeSections { facts, throttled, moving, connect, tree }))
 }
 
 /// Renders the cells of an object's row as the entries of a description list.
@@ -140,6 +150,6 @@ fn fact(list: List, Column { key, title, .. }: Column, cell: &Cell) -> Markup {
 }
 
 /// Renders a page section whose MDM call failed as an error message, so that the rest of the page still shows.
-fn or_error(part: Result<Markup, MdmError>) -> Markup {
+pub(super) fn or_error(part: Result<Markup, MdmError>) -> Markup {
     part.unwrap_or_else(|error| html! { p.notice.bad { (explain(&error)) } })
 }

@@ -8,21 +8,18 @@ use axum::{
     response::Response,
 };
 use maud::{Markup, html};
-use pflex_proto::{
-    health::Code,
-    pb::{Event, UserRole},
-};
+use pflex_proto::pb::{Event, UserRole};
 
 use super::{
+    banner,
     charts::{self, RangeQuery, points},
     layout::{self, Page},
     offsite_sections,
     prose::prose,
-    quorum_diagram::{self, CHECK, CROSS, EXCLAMATION},
-    running_jobs, topology_diagram, why,
+    quorum_diagram, running_jobs, topology_diagram, why,
 };
 use crate::{
-    alert::{Alert, Rule},
+    alert::Alert,
     cluster::{ClusterPoll, ClusterView, is_serving},
     formatting,
     login::Viewer,
@@ -55,7 +52,7 @@ pub(crate) async fn overview(State(app): State<Arc<App>>, viewer: Viewer, Query(
         @match &view.poll {
             None => p { "The cluster has not answered yet. This page updates as soon as it does." },
             Some(reading) => {
-                section #answer data-live { (health_summary(reading, &view)) }
+                section #answer data-live { (banner::banner(&reading.status, view.unresponsive.is_some())) }
                 section #open-alerts data-live aria-label="Alerts" {
                     (alert_cards(&view.alerts[..view.alerts.len().min(MAX_ALERTS)], &viewer))
                     @if view.alerts.len() > MAX_ALERTS {
@@ -105,49 +102,6 @@ fn jobs_card(view: &ClusterView, limit: usize) -> Markup {
         h2 { "Running jobs" @if view.unresponsive.is_some() { " " span.hint { "last known" } } }
         @if let Some(poll) = &view.poll { (running_jobs::list(poll, limit)) }
     } }
-}
-
-/// Renders the cluster health summary, with the MDM's health reasons that no open alert covers.
-fn health_summary(reading: &ClusterPoll, view: &ClusterView) -> Markup {
-    let has = |code| reading.status.has(code);
-    let is_fragile = [Code::SingleCopy, Code::SingleMdm, Code::SingleHost].into_iter().any(has);
-    let (tone, said) = match (view.unresponsive.is_some(), reading.health()) {
-        (true, _) => (Tone::Bad, "The cluster is not responding. This is its last known state."),
-        (false, "ok") if is_fragile => (Tone::Good, "All data is available, but there is a single point of failure."),
-        (false, "ok") => (Tone::Good, "All data is safe."),
-        (false, _) if reading.status.pgs_unavailable > 0 => (Tone::Bad, "Some data is unavailable."),
-        (false, _) if view.alerts.iter().any(|alert| alert.finding.rule == Rule::Redundancy) => {
-            (Tone::Bad, "All data is available, but another disk failure would lose data.")
-        }
-        (false, _) if reading.status.pgs_degraded > 0 => {
-            (Tone::Warning, "All data is available, with reduced redundancy.")
-        }
-        (false, "degraded") if is_fragile => (Tone::Warning, "All data is available, but there are warnings."),
-        (false, "degraded") => (Tone::Warning, "All data is safe, but there are warnings."),
-        (false, _) => (Tone::Bad, "The cluster has a critical problem."),
-    };
-    let is_alert = |object: &str| view.alerts.iter().any(|alert| alert.finding.object == object);
-    let reasons = reading
-        .status
-        .reasons
-        .iter()
-        .filter(|reason| !is_alert(&reason.object) && reason.known_code() != Some(Code::QuorumAtRisk));
-    let symbol = match tone {
-        Tone::Good => CHECK,
-        Tone::Bad => CROSS,
-        Tone::Busy | Tone::Warning | Tone::Quiet => EXCLAMATION,
-    };
-    html! {
-        div class={ "answer " (tone.class()) } {
-            svg viewBox="0 0 16 16" aria-hidden="true" { circle cx="8" cy="8" r="8" {} path d=(symbol) {} }
-            div {
-                p.said { (said) }
-                ul { @for reason in reasons.take(8) {
-                    li { (why::object_link(&reason.object)) ": " (prose(&reason.why)) }
-                } }
-            }
-        }
-    }
 }
 
 fn summary_cards(reading: &ClusterPoll, view: &ClusterView, trend: &[Point]) -> Markup {

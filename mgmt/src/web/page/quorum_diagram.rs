@@ -7,7 +7,7 @@ use pflex_proto::{
     pb::{ClusterMember, ClusterStatus},
 };
 
-use crate::web::lists::table::Tone;
+use crate::web::lists::{List, rows::link, table::Tone};
 
 /// Raft log lag from which a follower is shown as behind; less is normal replication delay.
 const LAG_THRESHOLD: u64 = 100;
@@ -114,7 +114,12 @@ fn row(nodes: &[Node<'_>]) -> Markup {
             @let address = node.member.addresses.as_ref().map(|addresses| &addresses.api);
             li class={ "member " (node.role) " " (node.tone.class()) } title=[address] {
                 svg viewBox="0 0 16 16" aria-hidden="true" { circle cx="8" cy="8" r="7.5" {} path d=(node.symbol) {} }
-                strong { "MDM " (node.member.id) }
+                @if node.member.node.is_empty() { strong { "MDM " (node.member.id) } } @else {
+                    span {
+                        strong { (link(List::NODES, &node.member.node).content()) }
+                        " " span.hint.phrase { "MDM " (node.member.id) }
+                    }
+                }
                 span.hint { (node.role) ", " span.condition { (node.condition) } }
             }
         } }
@@ -158,6 +163,13 @@ mod tests {
     fn the_leaders_figure_overrides_the_count_of_voters() {
         let status = ClusterStatus { failures_survived: Some(0), ..status(&[LEADER, FOLLOWER, FOLLOWER]) };
         assert!(diagram(&status, true).into_string().contains("Links are down"));
+    }
+
+    #[test]
+    fn a_member_is_named_by_its_node() {
+        let mut status = status(&[LEADER]);
+        status.members[0].node = "host1".into();
+        assert!(diagram(&status, true).into_string().contains("href=\"/nodes/host1\">host1<"));
     }
 
     #[test]

@@ -39,7 +39,7 @@ const KINDS: [&str; 10] = ["volume", "pool", "sds", "sdc", "domain", "fault-set"
 /// Returns the URL of the page that explains an object's state; `None` for kinds without one, such as a user.
 pub(crate) fn explanation_url(object: &str) -> Option<String> {
     let name_of = |noun: &str| object.strip_prefix(noun)?.strip_prefix(' ').map(percent_encode);
-    for list in [List::BACKUP_TARGETS, List::REPLICATIONS, List::PEERS] {
+    for list in [List::NODES, List::BACKUP_TARGETS, List::REPLICATIONS, List::PEERS] {
         if let Some(name) = list.noun().and_then(name_of) {
             return Some(format!("{}/{name}", list.path()));
         }

@@ -3,22 +3,27 @@
 use pflex_admin::mdm_read;
 use pflex_common::mdm::MdmError;
 use pflex_proto::pb::{
-    AuthoritiesRequest, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest, ListRequest, NodeDaemon,
-    NodeRow, PoolRow, ProjectRow, SdsRow, SettingRow, SettingsRequest, UserRole,
+    AuthoritiesRequest, ComponentKind, Domain, EntityKind, FaultSetRow, JoinTokenRow, ListJoinTokensRequest,
+    ListRequest, NodeDaemon, NodeRow, PoolRow, ProjectRow, SdsRow, SettingRow, SettingsRequest, UserRole,
 };
 
 use super::{
     List,
     columns::{Column, rows},
     labels::Labels,
+    rows::link,
+    storage_rows::{io, usage},
     table::{Cell, Integer, Table, Text, Tone},
 };
-use crate::cluster::Caller;
+use crate::{
+    cluster::{Caller, ComponentStats, Object},
+    web::percent_encode,
+};
 
 pub(crate) const NO_CA: &str = "this cluster has no certificate authority, so nothing can join it with a token; a cluster that \
     spans several hosts gets one from `pflex cluster secure`, and a local one grows with `pflex up`";
 
-/// Identifies one of the configuration lists. Their objects have no detail pages.
+/// Identifies one of the configuration lists. Only nodes have detail pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AdminList {
     Nodes,
@@ -90,11 +95,13 @@ impl AdminList {
         }
     }
 
-    pub(super) async fn table(self, caller: &Caller) -> Result<Table, MdmError> {
+    /// Only the nodes are selected by `name`.
+    pub(super) async fn table(self, caller: &Caller, name: &str, stats: &ComponentStats) -> Result<Table, MdmError> {
         let mut warning = None;
         let rows = match self {
             Self::Nodes => {
-                mdm_read!(caller, Nodes.list(ListRequest::default()))?.nodes.into_iter().map(node_row).collect()
+                let request = ListRequest { name: name.to_owned(), ..ListRequest::default() };
+                mdm_read!(caller, Nodes.list(request))?.nodes.into_iter().map(|node| node_row(node, stats)).collect()
             }
             Self::Domains => domain_rows(caller).await?,
             Self::Projects => mdm_read!(caller, Projects.list(ListRequest::default()))?
@@ -140,7 +147,7 @@ async fn fault_set_rows(caller: &Caller) -> Result<Vec<Vec<Cell>>, MdmError> {
 }
 
 rows! {
-    NODE_COLUMNS, fn node_row(node: NodeRow) {
+    pub(crate) NODE_COLUMNS, fn node_row(node: NodeRow, stats: &ComponentStats) {
         let tone = match node.state.as_str() {
             "active" => Tone::Good,
             "down" => Tone::Bad,
@@ -148,7 +155,9 @@ rows! {
         };
         let releases = node.daemons.iter().map(|daemon| daemon.version.clone()).filter(|it| !it.is_empty());
         let releases = std::collections::BTreeSet::from_iter(releases);
-        "name", "Name": TEXT = node.name,
+        let servers = node.daemons.iter().filter(|daemon| daemon.kind() == ComponentKind::Sds);
+        let [iops, bandwidth] = io(stats, servers.map(|daemon| Object::Server(daemon.id as u32)));
+        "name", "Name": TEXT = link(List::NODES, &node.name),
         "state", "State": TEXT = Text::State(node.state, tone),
         "address", "Address": TEXT = node.address,
         "networks", "Networks": TEXT = Text::Names(node.networks),
@@ -157,6 +166,11 @@ rows! {
         "daemons", "Daemons": TEXT = Text::Names(node.daemons.iter().map(NodeDaemon::label).collect()),
         "disks", "Disks": TEXT = Text::Names(node.devices.iter().map(|device| device.path.clone()).collect()),
         "releases", "Release": TEXT = Text::Names(releases.into_iter().collect()),
+        "used_bytes", "Used": IF_KNOWN = usage(stats, &node.devices),
+        "capacity_bytes", "Capacity": INTEGER =
+            Integer::Bytes(node.devices.iter().map(|device| device.capacity_bytes).sum()),
+        "iops", "IOPS": IF_KNOWN = iops,
+        "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
     }
 
     DOMAIN_COLUMNS,
@@ -200,8 +214,12 @@ rows! {
     PROJECT_COLUMNS, fn project_row(row: ProjectRow) {
         let project = row.project.unwrap_or_default();
         let limit = |value: u64| Some(value).filter(|value| *value > 0);
-        "name", "Name": TEXT = project.name,
-        "provisioned_bytes", "Provisioned": INTEGER = Integer::Bytes(row.provisioned_bytes),
+        let volumes = format!("{}?q={}", List::Volumes.path(), percent_encode(&format!("project={}", project.name)));
+        "name", "Name": TEXT = Text::Link(project.name, volumes),
+        "provisioned_bytes", "Provisioned": INTEGER = match project.quota_bytes {
+            0 => Integer::Bytes(row.provisioned_bytes),
+            quota => Integer::Usage(row.provisioned_bytes, quota),
+        },
         "quota_bytes", "Quota": IF_KNOWN = limit(project.quota_bytes).map(Integer::Bytes),
         "volumes", "Volumes": INTEGER = row.volumes,
         "snapshots", "Snapshots": INTEGER = row.snapshots,
