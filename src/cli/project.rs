@@ -10,9 +10,13 @@ use pflex_proto::pb::{
 use crate::{
     base::{
         error::{Exit, Failure},
-        units::{parse_rate, parse_size},
+        units::{format_size, parse_rate, parse_size},
     },
-    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    cli::{
+        env::CommandEnv,
+        help::name_completion::NameKind,
+        shared::{existing::Differences, view::ViewArgs},
+    },
     connection::{
         lists::{expect_one, freshness, list_all, list_named},
         session::{Freshness, Session},
@@ -118,7 +122,10 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Create { name, limits, if_not_exists } => {
             let all = if if_not_exists { rows(&session, list_all(fresh)).await? } else { Vec::new() };
             let row = match all.into_iter().find(|row| row.project.as_ref().is_some_and(|it| it.name == name)) {
-                Some(existing) => existing,
+                Some(existing) => {
+                    warn_of_differences(&existing, limits.into());
+                    existing
+                }
                 None => set(&session, name, true, limits.into()).await?,
             };
             if mdm_read!(session, "look up the current user", fresh, Users.who_am_i(WhoAmIRequest {}))?.open {
@@ -161,6 +168,17 @@ impl From<Limits> for ProjectChange {
         let pools = pools.map(|names| PoolNames { names: names.into_iter().filter(|name| !name.is_empty()).collect() });
         Self { quota_bytes: quota, max_snapshots, iops_limit: iops, bandwidth_limit: bandwidth, pools }
     }
+}
+
+fn warn_of_differences(row: &ProjectRow, requested: ProjectChange) {
+    let Some(project) = &row.project else { return };
+    Differences::default()
+        .shown_as("quota", project.quota_bytes, requested.quota_bytes, format_size)
+        .of("max-snapshots", project.max_snapshots, requested.max_snapshots)
+        .of("iops", project.iops_limit, requested.iops_limit)
+        .shown_as("bandwidth", project.bandwidth_limit, requested.bandwidth_limit, format_size)
+        .of_set("pools", &row.pools, requested.pools.as_ref().map(|pools| &pools.names[..]))
+        .warn(&format!("project {}", project.name));
 }
 
 async fn set(session: &Session, name: String, is_new: bool, change: ProjectChange) -> Result<ProjectRow, Failure> {

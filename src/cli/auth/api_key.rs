@@ -12,7 +12,11 @@ use crate::{
         error::Failure,
         units::{format_seconds, parse_duration},
     },
-    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    cli::{
+        env::CommandEnv,
+        help::name_completion::NameKind,
+        shared::{existing::Differences, view::ViewArgs},
+    },
     connection::{
         lists::expect_one,
         session::{Freshness, Session},
@@ -71,6 +75,12 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     match verb {
         Verb::Create { name, role, valid, shared, project, if_not_exists } => {
             if if_not_exists && let Some(key) = rows(&session, fresh).await?.iter().find(|key| key.name == name) {
+                Differences::default()
+                    .shown_as("role", key.role, Some(role.to_proto().into()), |role| role_name(role).to_owned())
+                    .of("shared", key.shared, shared.then_some(true))
+                    .of("project", &key.project, Some(&project.unwrap_or_default()))
+                    .of("an expiry", key.valid_ms.is_some(), Some(valid.is_some()))
+                    .warn(&format!("API key {name}"));
                 return env.print(&Document::One(record(key)));
             }
             let valid_ms = valid.map_or(0, |valid| u64::try_from(valid.as_millis()).unwrap_or(u64::MAX));

@@ -9,7 +9,11 @@ use pflex_proto::{
 
 use crate::{
     base::error::{Exit, Failure},
-    cli::{env::CommandEnv, help::name_completion::NameKind, shared::view::ViewArgs},
+    cli::{
+        env::CommandEnv,
+        help::name_completion::NameKind,
+        shared::{existing::Differences, view::ViewArgs},
+    },
     connection::{
         lists::expect_one,
         session::{Freshness, Session},
@@ -108,8 +112,14 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     let fresh = Freshness::Linearizable;
     match verb {
         Verb::Create { name, role, project, password, if_not_exists } => {
-            let exists = if_not_exists && rows(&session, fresh).await?.iter().any(|user| user.name == name);
-            if !exists {
+            let users = if if_not_exists { rows(&session, fresh).await? } else { Vec::new() };
+            if let Some(user) = users.iter().find(|user| user.name == name) {
+                Differences::default()
+                    .shown_as("role", user.role, Some(role.to_proto().into()), |role| role_name(role).to_owned())
+                    .of("project", &user.project, Some(&project.unwrap_or_default()))
+                    .of("disabled", user.disabled, Some(false))
+                    .warn(&format!("user {name}"));
+            } else {
                 let password = password.read_new(&name)?;
                 let role = role.to_proto().into();
                 let request = CreateUserRequest {

@@ -5,13 +5,16 @@
 use std::path::{Path, PathBuf};
 
 use pflex_common::{clock::wall_ms, volume_wrapping_keys::KeyRing};
-use pflex_proto::pb::{BackupLocation, BackupSecrets};
+use pflex_proto::pb::{BackupLocation, BackupSecrets, BackupTarget};
 
 use super::credentials;
-use crate::base::{
-    error::{Exit, Failure},
-    text_file,
-    units::parse_since,
+use crate::{
+    base::{
+        error::{Exit, Failure},
+        text_file,
+        units::parse_since,
+    },
+    cli::shared::existing::Differences,
 };
 
 #[derive(clap::Args, Debug, Default, PartialEq, Eq)]
@@ -48,6 +51,20 @@ pub(in crate::cli) struct AccessArgs {
 }
 
 impl AccessArgs {
+    /// Compares the given flags with an existing target. Its secrets cannot be compared.
+    pub(super) fn differences(&self, target: &BackupTarget) -> Differences {
+        let has = target.location.clone().unwrap_or_default();
+        let ca_pem = self.ca_file.as_deref().and_then(|path| text_file::read("CA file", path).ok());
+        Differences::default()
+            .of("endpoint", &has.endpoint, self.endpoint.as_ref())
+            .of("region", &has.region, self.region.as_ref())
+            .of("virtual-hosted", has.virtual_hosted, self.virtual_hosted)
+            .of("proxy", &has.proxy, self.proxy.as_ref())
+            .of("this CA file", ca_pem.as_ref() == Some(&has.ca_pem), ca_pem.as_ref().map(|_| true))
+            .of("as-of", has.as_of_ms != 0, self.as_of.map(|_| true))
+            .of("encryption", target.encrypted, self.key_file.as_ref().map(|_| true))
+    }
+
     /// Applies the given flags to a target's location, and reads the given files. The other secrets stay empty.
     pub(super) fn apply_to(&self, mut old: BackupLocation) -> Result<(BackupLocation, BackupSecrets), Failure> {
         let mut secrets = BackupSecrets::default();
@@ -83,7 +100,7 @@ impl AccessArgs {
 }
 
 /// Parses `s3://BUCKET/PREFIX`, `file:///DIRECTORY` or an absolute path, and returns it as a URL.
-pub(super) fn parse_url(text: &str) -> Result<String, String> {
+pub(in crate::cli) fn parse_url(text: &str) -> Result<String, String> {
     if text.starts_with('/') {
         Ok(format!("file://{text}"))
     } else if text.starts_with("s3://") || text.starts_with("file:///") {
@@ -98,7 +115,7 @@ fn parse_time(text: &str) -> Result<u64, String> {
 }
 
 /// Reads the first key of a file in the format of volume key files.
-fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
+pub(in crate::cli) fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
     let text = text_file::read("key file", path)?;
     // The key ring checks the file's mode and syntax, but does not reveal its keys.
     KeyRing::load(path).map_err(|error| Failure::new(Exit::Usage, error.to_string()).cause(error))?;

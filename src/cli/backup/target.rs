@@ -11,7 +11,7 @@ use super::{
 use crate::{
     base::{
         error::{Exit, Failure},
-        units::{parse_minutes_or_zero, parse_rate},
+        units::{format_size, parse_minutes_or_zero, parse_rate},
     },
     cli::{
         env::CommandEnv,
@@ -100,6 +100,19 @@ pub(in crate::cli) struct Settings {
 }
 
 impl Settings {
+    fn warn_of_differences(&self, target: &BackupTarget) {
+        let minutes = |minutes: u32| format!("{minutes} min");
+        self.access
+            .differences(target)
+            .of_set("workers", &target.workers, Some(&self.workers[..]).filter(|workers| !workers.is_empty()))
+            .shown_as("bandwidth", target.bandwidth_limit, self.bandwidth, format_size)
+            .shown_as("metadata-every", target.metadata_every_minutes, self.metadata_every, minutes)
+            .of("metadata-keep", target.metadata_keep, self.metadata_keep)
+            .shown_as("verify-every", target.verify_every_minutes, self.verify_every, minutes)
+            .of("lock-days", target.location.as_ref().map_or(0, |location| location.lock_days), self.lock_days)
+            .warn(&format!("backup target {}", target.name));
+    }
+
     fn into_request(self, name: String, old: BackupLocation, is_new: bool) -> Result<SetBackupTargetRequest, Failure> {
         let lock_days = self.lock_days.unwrap_or(old.lock_days);
         let (location, secrets) = self.access.apply_to(BackupLocation { lock_days, ..old.clone() })?;
@@ -124,6 +137,7 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Add { name, url, settings, if_not_exists } => {
             let has_url = |target: &BackupTarget| target.location.as_ref().is_some_and(|location| location.url == url);
             if if_not_exists && let Some(target) = find(&session, FRESH, &name).await.ok().filter(has_url) {
+                settings.warn_of_differences(&target);
                 return env.print(&Document::One(record(&target)));
             }
             let location = BackupLocation { url, ..Default::default() };

@@ -18,7 +18,10 @@ use crate::{
         error::{Exit, Failure},
         units::{format_duration, format_seconds, parse_duration},
     },
-    cli::{help::name_completion::NameKind, shared::view::ViewArgs},
+    cli::{
+        help::name_completion::NameKind,
+        shared::{existing::Differences, view::ViewArgs},
+    },
     connection::session::{Freshness, Session},
     daemon::Certificates,
     output::{Document, Record, Value},
@@ -114,6 +117,11 @@ pub(super) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
                 token.kind() == role.kind() && token.name == name && token.used_by.is_empty() && token.valid_ms > 0
             };
             if if_not_exists && let Some(token) = rows(&session, Freshness::Linearizable).await?.iter().find(is_match) {
+                Differences::default()
+                    .of("domain", &token.domain, domain.as_ref())
+                    .of("fault-set", &token.fault_set, fault_set.as_ref())
+                    .of("project", &token.project, project.as_ref())
+                    .warn(&format!("join token {}", token.id));
                 return env.print(&Document::One(record(token)));
             }
             let request = CreateJoinTokenRequest {

@@ -9,8 +9,13 @@ use super::{
 };
 use crate::{
     base::error::Failure,
-    cli::{Target, env::CommandEnv, health::component_columns::format_ago, shared::view::ViewArgs},
-    connection::status::fetch_status,
+    cli::{
+        Target,
+        env::CommandEnv,
+        health::component_columns::format_ago,
+        shared::{existing::Differences, view::ViewArgs},
+    },
+    connection::{session::Freshness, status::fetch_status},
     daemon::MdmArgs,
     output::{Document, Record},
     terminal::confirm::ConfirmArgs,
@@ -134,6 +139,14 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             .await
         }
         Verb::Add(Add { id, addresses, spare, if_not_exists, dry_run }) => {
+            if if_not_exists && let Ok(status) = fetch_status(&session, Freshness::Linearizable).await {
+                // A learner that is no spare is still being added.
+                let has_role = |member: &&ClusterMember| member.id == id && (member.spare || member.role != "learner");
+                let role = |is_spare| if is_spare { "spare" } else { "voter" };
+                if let Some(member) = status.members.iter().find(has_role) {
+                    Differences::default().of("role", role(member.spare), Some(role(spare))).warn(&format!("mdm{id}"));
+                }
+            }
             let request =
                 AddNodeRequest { if_not_member: if_not_exists, ..addresses.request(&session, id, spare).await? };
             members::run(env, MembershipChange::Add(request), dry_run).await

@@ -176,6 +176,8 @@ async fn create(args: CreateArgs, session: &Session) -> Result<NvmeHost, Failure
     if let Some(host) = existing.and_then(|mut reply| reply.hosts.pop()).filter(|host| host.nqn == nqn) {
         if without_authentication && host.requires_authentication {
             eprintln!("warning: host {name} exists and needs a secret; `pflex host set {name} --no-auth` changes that");
+        } else if !without_authentication && !host.requires_authentication {
+            eprintln!("warning: host {name} exists and needs no secret; it was not changed");
         }
         let differs = identifiers.is_some_and(|it| it != host.identifiers())
             || (!networks.is_empty() && networks != host.networks);

@@ -10,7 +10,7 @@ use pflex_proto::pb::{Compression, CreatePoolRequest, WritePolicy};
 use super::{parse_power_of_two, warn_of_min_in_sync};
 use crate::{
     base::error::{Exit, Failure},
-    cli::help::name_completion::NameKind,
+    cli::{help::name_completion::NameKind, shared::existing::Differences},
     connection::session::Session,
     steps::pool::report_protection,
 };
@@ -57,9 +57,24 @@ enum Policy {
 
 pub(super) async fn run(session: &Session, args: Args) -> Result<(), Failure> {
     let what = format!("create pool {}", args.name);
+    let Args { copies, compression, min_in_sync, pgs, write_policy, if_not_exists, .. } = args;
+    let domain = args.domain.clone();
     let request = request(args, &what)?;
 
     let pool = session.change(&what, Admin::create_pool, request).await?;
+
+    if if_not_exists {
+        let policy = |is_writeback| if is_writeback { "writeback" } else { "sync" };
+        let is_writeback = pool.write_policy() == WritePolicy::Writeback;
+        Differences::of_domain(session, pool.domain_id, domain.as_deref())
+            .await
+            .of("copies", pool.copies, copies)
+            .of("min-in-sync", pool.min_in_sync.max(1), min_in_sync)
+            .of("pgs", pool.pg_count, pgs)
+            .of("compression", pool.compression().label(), compression.map(|it| it.label()))
+            .of("write-policy", policy(is_writeback), Some(policy(write_policy == Policy::Writeback)))
+            .warn(&format!("pool {}", pool.name));
+    }
 
     if pool.erasure.is_some() {
         report_protection(session, &pool.name).await?;

@@ -19,6 +19,7 @@ use super::{
     CommandEnv,
     help::name_completion::NameKind,
     shared::{
+        existing::Differences,
         transfer_fields as fields,
         transfer_wait::{Pending, Wait},
         view::ViewArgs,
@@ -28,7 +29,7 @@ use super::{
 use crate::{
     base::{
         error::Failure,
-        units::{parse_duration, parse_name_and_value, parse_rate},
+        units::{format_duration, format_size, parse_duration, parse_name_and_value, parse_rate},
     },
     connection::{
         lists::{expect_one, list_all, list_named},
@@ -217,6 +218,12 @@ async fn create(env: &CommandEnv, session: &Session, args: CreateArgs) -> Result
             && peer.as_ref().is_none_or(|peer| *peer == now.peer)
     };
     let existing = if if_not_exists { find(session, FRESH, &name).await.ok().filter(is_same) } else { None };
+    if let Some(now) = &existing {
+        Differences::default()
+            .shown_as("rpo", Duration::from_millis(now.rpo_ms), Some(rpo), format_duration)
+            .shown_as("bandwidth", now.bandwidth_limit, bandwidth, format_size)
+            .warn(&format!("replication {name}"));
+    }
     let request = CreateReplicationRequest {
         request: None,
         name: name.clone(),

@@ -21,6 +21,7 @@ use crate::{
         env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
+            existing::Differences,
             transfer_fields as fields,
             transfer_wait::{Pending, Wait},
             view::ViewArgs,
@@ -119,6 +120,21 @@ pub(in crate::cli) struct Settings {
     pool: Option<String>,
 }
 
+impl Settings {
+    fn warn_of_differences(&self, peer: &Peer) {
+        // A worker that is given without an address may have any.
+        let is_bare = |client: &str| self.workers.iter().any(|it| it.client == client && it.address.is_empty());
+        let text = |PeerWorker { client, address }: &PeerWorker| {
+            if is_bare(client) { client.clone() } else { format!("{client}={address}") }
+        };
+        let [has, requested] = [&peer.workers, &self.workers].map(|all| all.iter().map(text).collect::<Vec<_>>());
+        Differences::default()
+            .of_set("workers", &has, Some(&requested[..]).filter(|workers| !workers.is_empty()))
+            .of("pool", &peer.pool, self.pool.as_ref())
+            .warn(&format!("peer {}", peer.name));
+    }
+}
+
 impl From<Settings> for PeerSettings {
     fn from(Settings { workers, pool }: Settings) -> Self {
         Self { workers, pool: pool.unwrap_or_default() }
@@ -146,7 +162,10 @@ pub(in crate::cli) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Fail
             let what = format!("add peer {name}");
             let existing = if if_not_exists { find(&session, FRESH, &name).await.ok() } else { None };
             let mut peer = match existing {
-                Some(peer) => peer,
+                Some(peer) => {
+                    settings.warn_of_differences(&peer);
+                    peer
+                }
                 None => {
                     let token = text_file::secret_file("token file", &token_file)?;
                     let request = AddPeerRequest { request: None, peer: name, settings: Some(settings.into()), token };

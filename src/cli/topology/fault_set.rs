@@ -11,6 +11,7 @@ use crate::{
         env::CommandEnv,
         help::name_completion::NameKind,
         shared::{
+            existing::Differences,
             label_selector::ListArgs,
             lookup::Names,
             verbs::{self, ObjectKind},
@@ -71,9 +72,15 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
     match verb {
         Verb::Create { name, domain, if_not_exists } => {
             let what = format!("create fault set {name}");
-            let domain = domain.unwrap_or_default();
-            let request = CreateFaultSetRequest { request: None, name: name.clone(), domain, if_not_exists };
-            session.change(&what, Admin::create_fault_set, request).await?;
+            let request = CreateFaultSetRequest {
+                request: None,
+                name: name.clone(),
+                domain: domain.clone().unwrap_or_default(),
+                if_not_exists,
+            };
+            let set = session.change(&what, Admin::create_fault_set, request).await?;
+            let requested = domain.as_deref().filter(|_| if_not_exists);
+            Differences::of_domain(&session, set.domain_id, requested).await.warn(&format!("fault set {name}"));
             verbs::print::<FaultSets>(env, &session, &name).await
         }
         Verb::List { view } => verbs::list::<FaultSets>(env, &session, &view).await,

@@ -15,6 +15,7 @@ use crate::{
         health::component_columns,
         help::name_completion::NameKind,
         shared::{
+            existing::Differences,
             label_selector::ListArgs,
             lookup::Names,
             verbs::{self, ObjectKind},
@@ -132,9 +133,20 @@ pub(crate) async fn run(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
         Verb::Show { name, view } => verbs::show::<Servers>(env, &session, &name, &view).await,
         Verb::Add { name, domain, fault_set, if_not_exists } => {
             let what = format!("add server {name}");
-            let fault_set = fault_set.unwrap_or_default();
-            let request = CreateSdsRequest { request: None, name: name.clone(), domain, fault_set, if_not_exists };
-            session.change(&what, Admin::create_server, request).await?;
+            let request = CreateSdsRequest {
+                request: None,
+                name: name.clone(),
+                domain: domain.clone(),
+                fault_set: fault_set.clone().unwrap_or_default(),
+                if_not_exists,
+            };
+            let server = session.change(&what, Admin::create_server, request).await?;
+            if if_not_exists && let Ok(sets) = Names::fault_sets(&session, Freshness::Linearizable).await {
+                Differences::of_domain(&session, server.domain_id, Some(&domain))
+                    .await
+                    .of_object("fault-set", server.fault_set_id, &sets, fault_set.as_deref())
+                    .warn(&format!("server {name}"));
+            }
             verbs::print::<Servers>(env, &session, &name).await
         }
         Verb::Rename { name, new_name } => {

@@ -34,7 +34,9 @@ use super::{
     CommandEnv, attach,
     help::name_completion::NameKind,
     shared::{
+        existing::Differences,
         label_selector::ListArgs,
+        lookup::Names,
         view::{ViewArgs, WatchArgs},
     },
     snapshot,
@@ -274,7 +276,7 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let request = CreateVolumeRequest {
                 request: None,
                 name,
-                pool,
+                pool: pool.clone(),
                 size_bytes: size,
                 token_mode: token_mode.into(),
                 if_not_exists,
@@ -283,6 +285,14 @@ async fn run_on_cluster(verb: Verb, env: &CommandEnv) -> Result<(), Failure> {
             let volume = session.change(&what, Admin::create_volume, request).await?;
             check_size(&what, &volume, size)?;
             keys.map_or(Ok(()), |keys| check_key(&what, &volume, &keys))?;
+            if if_not_exists && let Ok(pools) = Names::pools(&session, Freshness::Linearizable).await {
+                let mode = |mode| if mode == TokenMode::PerIo { "per-io" } else { "lease" };
+                Differences::default()
+                    .of_object("pool", volume.pool_id, &pools, Some(pool.as_str()).filter(|pool| !pool.is_empty()))
+                    .of("token-mode", mode(volume.token_mode()), Some(mode(token_mode)))
+                    .of("encryption", !volume.wrapped_key.is_empty(), Some(key_file.is_some()))
+                    .warn(&format!("volume {}", volume.name));
+            }
             warnings::warn_if_overcommitted(&session, &volume).await;
             print(env, &session, &volume).await
         }
