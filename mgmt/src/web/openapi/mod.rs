@@ -75,6 +75,13 @@ const OTHER_ROUTES: [Route; 10] = [
         content: || json_content(responses::TokenAudit::schema()),
     },
     Route {
+        path: super::alert_channels::PATH,
+        id: "getAlertChannels",
+        summary: "The webhook and the e-mail settings, without secrets; null if disabled. Needs the admin role",
+        parameters: &[],
+        content: || json_content(super::alert_channels::schema()),
+    },
+    Route {
         path: super::backup_download::PATH,
         id: "downloadBackup",
         summary: "A backup of the cluster's metadata, as a file",
