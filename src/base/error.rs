@@ -34,6 +34,8 @@ pub(crate) enum Exit {
     TimedOut = 7,
     /// The exit status when `pflex status --check` finds the cluster degraded.
     Degraded = 8,
+    /// The exit status when `pflex diff` finds that the cluster differs from the file.
+    Drift = 9,
 }
 
 /// The error with which a `pflex` command ends: its message, advice and exit status.

@@ -13,6 +13,15 @@ pub(crate) fn read(what: &str, path: &Path) -> Result<String, Failure> {
     Ok(text.to_string())
 }
 
+/// Like [`read`], with `-` for standard input.
+pub(crate) fn read_or_stdin(what: &str, path: &Path) -> Result<String, Failure> {
+    if path != Path::new("-") {
+        return read(what, path);
+    }
+    let text = text_file::read_from(io::stdin());
+    Ok(text.map_err(|error| failure(&format!("{what} on standard input"), error))?.to_string())
+}
+
 /// Reads a secret given literally, as `file:PATH`, or as `-` for standard input. The last two keep it out of process
 /// lists.
 pub(crate) fn secret(given: &str) -> Result<String, Failure> {

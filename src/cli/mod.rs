@@ -10,6 +10,7 @@ mod bench;
 mod cluster;
 mod config_check;
 mod context;
+mod desired;
 mod env;
 mod health;
 mod help;
@@ -165,6 +166,13 @@ fn run(cli: Cli, trace: Trace) -> Result<Exit, Failure> {
         Command::Bench(args) => done(env(args.target.clone()).block_on(async |env| bench::run(args, env).await)),
         Command::LogLevel(args) => done(env(args.target.clone()).block_on(async |env| log_level::run(args, env).await)),
         Command::Settings(args) => args.run(env, settings::run),
+        Command::Export(args) => {
+            done(env(args.cluster.target.clone()).block_on(async |env| desired::export(args, env).await))
+        }
+        Command::Diff(args) => env(args.cluster.target.clone()).block_on(async |env| desired::diff(args, env).await),
+        Command::Apply(args) => {
+            done(env(args.file.cluster.target.clone()).block_on(async |env| desired::apply(args, env).await))
+        }
         Command::Topology(args) => {
             done(env(args.target.clone()).block_on(async |env| topology::tree_view::run(args, env).await))
         }

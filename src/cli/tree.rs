@@ -3,8 +3,8 @@
 use clap::{CommandFactory as _, Subcommand};
 
 use super::{
-    auth, backup, bench, cluster, config_check, context, health, help, label, log_level, mgmt, node, nvme, pool,
-    project, replication, settings, snapshot, support_bundle, top, topology, volume,
+    auth, backup, bench, cluster, config_check, context, desired, health, help, label, log_level, mgmt, node, nvme,
+    pool, project, replication, settings, snapshot, support_bundle, top, topology, volume,
 };
 use crate::{
     args::{
@@ -26,7 +26,8 @@ use crate::{
                   sudo pflex volume attach db              make it a block device of this host\n  \
                   pflex status --check                     exit status 8 if anything is degraded\n\n\
                   Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 conflict or precondition, 5 not allowed,\n\
-                  6 no leader or unreachable, 7 timed out, 8 `status --check` found the cluster degraded."
+                  6 no leader or unreachable, 7 timed out, 8 `status --check` found the cluster degraded,\n\
+                  9 `diff` found differences."
 )]
 pub(super) struct Cli {
     #[command(flatten)]
@@ -133,6 +134,13 @@ pub(super) enum Command {
     /// Show and change runtime settings.
     #[command(after_help = "Example:\n  pflex settings list")]
     Settings(Noun<settings::Verb>),
+    /// Print the cluster's configuration as a file.
+    Export(desired::ExportArgs),
+    /// Show what `apply` would change; exit status 9 if there is anything.
+    #[command(after_help = "Examples:\n  pflex diff -f cluster.toml\n  pflex diff -f cluster.toml --prune all -o json")]
+    Diff(desired::FileArgs),
+    /// Make the cluster match a file.
+    Apply(desired::ApplyArgs),
     /// Show or change the log filters of running processes.
     LogLevel(log_level::Args),
     /// List the saved clusters, and select the one that commands use.

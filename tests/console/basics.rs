@@ -410,7 +410,18 @@ fn check_alert_commands(cluster: &Cluster) {
     assert!(received.starts_with("POST /hook") && received.contains("\"cluster\":\"lab\""), "{received}");
     let mail = format!("--server {address} --encryption none --from pflex@example.org --to alice@example.org");
     cluster.expect(0, &format!("alert email {mail}"));
+    let file = cluster.dir().join("desired.toml");
+    let apply = format!("apply -f {}", file.display());
+    let exported = cluster.expect(0, "export");
+    assert!(exported.contains("[alerts.email]") && !exported.contains("[alerts.webhook]"), "{exported}");
     cluster.expect(0, "alert email --off");
+    std::fs::write(&file, format!("{exported}\n[alerts.webhook]\nurl = \"env:HOOK\"\n")).unwrap();
+    let applied = cluster.run_with(&apply, &[], &[("HOOK", &format!("http://{address}/hidden"))]);
+    let with_webhook = cluster.expect(0, "export");
+    assert!(with_webhook.contains("[alerts.webhook]") && with_webhook.contains("alice@example.org"), "{applied:?}");
+    assert!(!format!("{with_webhook}{applied:?}").contains("/hidden"));
+    std::fs::write(&file, "version = 1").unwrap();
+    cluster.expect(0, &format!("{apply} --prune webhook,email --yes"));
     cluster.expect(2, "alert email --server mail.example.org:587");
     assert_eq!(cluster.run("alert test", &[]).status.code(), Some(4));
     // No console listens at this address.

@@ -3,6 +3,7 @@
 
 mod audit;
 mod boundaries;
+mod cluster_file;
 mod front_ends;
 mod hidden_objects;
 mod http_routes;

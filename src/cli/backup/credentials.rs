@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use pflex_proto::pb::BackupSecrets;
 use serde_json::Value;
 
-pub(super) struct Credentials {
-    pub(super) secrets: BackupSecrets,
+pub(in crate::cli) struct Credentials {
+    pub(in crate::cli) secrets: BackupSecrets,
     /// Empty if the file names none.
     pub(super) region: String,
 }
@@ -17,7 +17,7 @@ type Entries<'a> = Vec<(&'a str, &'a str)>;
 const KEY_ID: [&str; 4] = ["aws_access_key_id", "Access key ID", "AccessKeyId", "accessKey"];
 const SECRET: [&str; 4] = ["aws_secret_access_key", "Secret access key", "SecretAccessKey", "secretKey"];
 
-pub(super) fn parse(text: &str, profile: Option<&str>) -> Result<Credentials, String> {
+pub(in crate::cli) fn parse(text: &str, profile: Option<&str>) -> Result<Credentials, String> {
     let json = serde_json::from_str::<Value>(text.trim_start_matches('\u{feff}')).ok();
     let mut profiles = json.as_ref().map_or_else(|| profiles(text), |json| json_profiles("default", json));
     profiles.retain(|_, entries| entries.iter().any(|(name, _)| is_one_of(name, &KEY_ID)));

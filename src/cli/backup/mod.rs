@@ -5,7 +5,7 @@
 
 mod catalog;
 pub(super) mod claims;
-mod credentials;
+pub(super) mod credentials;
 mod file_restore;
 mod free_names;
 pub(super) mod job;
@@ -18,6 +18,7 @@ use std::{collections::HashMap, path::PathBuf, time::Duration};
 
 use catalog::{BackupChoice, Catalog, CatalogChoice};
 use clap::Subcommand;
+pub(super) use location::{parse_url, read_key};
 use pflex_admin::Admin;
 use pflex_proto::pb::{BackupReference, CreateBackupRequest, RestoreBackupRequest};
 
@@ -312,7 +313,7 @@ async fn restore(env: &CommandEnv, args: RestoreArgs) -> Result<(), Failure> {
 }
 
 /// Returns an MDM client for calls that may wait for a worker to read a target.
-fn target_session(env: &CommandEnv) -> Result<Session, Failure> {
+pub(super) fn target_session(env: &CommandEnv) -> Result<Session, Failure> {
     Ok(env.session()?.with_timeout(env.options.timeout.unwrap_or(TARGET_TIMEOUT)))
 }
 

@@ -9,6 +9,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Everyday", &["up", "down", "status", "volume", "snapshot", "top"]),
     ("Set up a cluster", &["setup", "node", "cluster", "mdm", "sds", "device", "sdc", "host", "gateway", "mgmt"]),
     ("Organise storage", &["pool", "domain", "fault-set", "label", "settings"]),
+    ("Keep the configuration in a file", &["export", "diff", "apply"]),
     ("Protect data", &["schedule", "backup", "replication", "peer"]),
     (
         "Diagnose",
@@ -40,6 +41,7 @@ const NEIGHBOURS: &[&[(&str, &str)]] = &[
         ("pflex cluster status", "the MDMs' members, leader and term, as JSON"),
     ],
     &[("pflex node", "the hosts that run pflex"), ("pflex host", "the hosts that attach volumes over NVMe/TCP")],
+    &[("pflex export", "the cluster's configuration"), ("pflex volume export", "the data of a snapshot")],
     &[("pflex backup", "the data of volumes"), ("pflex cluster backup", "the MDMs' metadata, in a file")],
     &[
         ("pflex token", "the IO tokens that clients get automatically"),
