@@ -2,7 +2,7 @@
 //! content.
 
 mod action;
-mod alert_channels;
+mod alert_settings;
 mod api_collections;
 mod assets;
 mod backup_download;
@@ -129,7 +129,7 @@ fn routes() -> Routes {
         .route("/api/v1/volumes/busiest", get(rest_api_handlers::busiest))
         .route("/api/v1/alerts/channels", get(rest_api_handlers::channels))
         .route("/api/v1/tokens/audit", get(rest_api_handlers::audit))
-        .route(alert_channels::PATH, get(alert_channels::show))
+        .route(alert_settings::PATH, get(alert_settings::show))
         .route(backup_download::PATH, get(backup_download::download))
         .route(support_bundle::PATH, get(support_bundle::download))
         .route("/api/v1/openapi.json", get(async || axum::Json(openapi::document())))

@@ -87,7 +87,7 @@ pub(super) async fn cluster(session: &Session, caller: &WhoAmIReply) -> Result<C
 /// Adds the alert channels, which only a console knows. A cluster need not have one, so a failure marks them as unread.
 pub(super) async fn alert_channels(cluster: &mut Cluster, console: &Result<Console, Failure>) {
     let reply = match console {
-        Ok(console) => console.get("read the alert channels", "alerts/channels").await.map_err(|it| it.to_string()),
+        Ok(console) => console.get("read the alert channels", "alerts/settings").await.map_err(|it| it.to_string()),
         Err(failure) => Err(failure.to_string()),
     };
     for kind in Kind::ALL.into_iter().filter(|kind| kind.place() == Place::Alerts) {

@@ -24,7 +24,7 @@ struct Route {
     content: fn() -> Value,
 }
 
-const OTHER_ROUTES: [Route; 10] = [
+const OTHER_ROUTES: [Route; 11] = [
     Route {
         path: "/api/v1/status",
         id: "getStatus",
@@ -75,11 +75,11 @@ const OTHER_ROUTES: [Route; 10] = [
         content: || json_content(responses::TokenAudit::schema()),
     },
     Route {
-        path: super::alert_channels::PATH,
-        id: "getAlertChannels",
+        path: super::alert_settings::PATH,
+        id: "getAlertSettings",
         summary: "The webhook and the e-mail settings, without secrets; null if disabled. Needs the admin role",
         parameters: &[],
-        content: || json_content(super::alert_channels::schema()),
+        content: || json_content(super::alert_settings::schema()),
     },
     Route {
         path: super::backup_download::PATH,

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::{App, rest_api_handlers::error_response};
 use crate::{login::Viewer, notify::Format};
 
-pub(super) const PATH: &str = "/api/v1/alerts/channels";
+pub(super) const PATH: &str = "/api/v1/alerts/settings";
 
 /// The keys are the fields of the actions that set the channels. A webhook's URL is a secret.
 pub(super) async fn show(State(app): State<Arc<App>>, viewer: Viewer) -> Response {
