@@ -15,7 +15,7 @@ from schemathesis.specs.openapi.checks import content_type_conformance, response
 ADMIN_ONLY = re.compile(
     r"(users|keys|projects|settings|join-tokens|backup-targets|peers|hosts|gateways)/.*|.*/join|alerts/(?!acknowledge).*"
     r"|cluster/(?!transfer).*|backups/(create-metadata|delete)|backup-schedules/set|replications/(failover|demote)"
-    r"|devices/discard|nodes/set-witness|servers/confirm-off"
+    r"|devices/discard|nodes/(set-witness|.*upgrade)|servers/confirm-off"
 )
 # These contact an address from a request, or need several MDMs, an open alert or replicas that differ. Only their
 # roles are checked.
@@ -98,6 +98,10 @@ def create(console: Console) -> None:
     post("nodes/set-witness", node="sds1", witness="no")
     post("nodes/enter-maintenance", 409, node="sds1")  # The one host has all MDMs.
     post("nodes/exit-maintenance", node="sds1")
+    post("nodes/remove", 403, node="sds1", again="sds1")  # Its MDMs need an administrator.
+    post("nodes/cancel-removal", 403, node="sds1")
+    post("nodes/upgrade", release="9.0.0")
+    post("nodes/cancel-upgrade")
     # A local cluster has no certificate authority, and so no join tokens.
     post("servers/join", 409, devices="/srv/device", device_size="1GiB")
     post("clients/join", 409)

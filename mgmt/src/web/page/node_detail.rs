@@ -65,6 +65,8 @@ pub(crate) async fn node(
         h1 { (node.name) }
         section #facts data-live { dl { (facts(list, &row)) } }
         section #why data-live aria-label="Health details" { (findings(&node, reasons)) }
+        (costs("If it is stopped", &node.costs_of_turn))
+        (costs("If it is removed", &node.costs_of_removal))
         (forms(FormLocation::Object(list), &name, &row, &app, &viewer).await)
         h2 { "Daemons" }
         section #daemons data-live { (daemons(&node.daemons)) }
@@ -100,6 +102,10 @@ fn findings(node: &NodeRow, reasons: &[Reason]) -> Markup {
             } } }
         }
     }
+}
+
+fn costs(when: &str, costs: &[String]) -> Markup {
+    html! { @if !costs.is_empty() { p.hint { (when) ", " (costs.join(", and ")) "." } } }
 }
 
 fn daemons(daemons: &[NodeDaemon]) -> Markup {

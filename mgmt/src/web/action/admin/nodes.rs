@@ -1,6 +1,10 @@
-//! The fault sets and the maintenance of whole hosts.
+//! The fault sets and the chores of nodes, and the upgrade of all.
 
-use pflex_proto::pb::{NodeMaintenanceRequest, SetNodeFaultSetRequest, SetNodeWitnessRequest};
+use pflex_admin::mdm_read;
+use pflex_proto::pb::{
+    ListRequest, NodeMaintenanceRequest, NodeRemovalRequest, SetNodeFaultSetRequest, SetNodeWitnessRequest,
+    UpgradeRequest,
+};
 
 use crate::web::{
     action::{Action, ActionError, Call, Done, Field, FieldKind, FormLocation, Prefill, Subject, field, optional},
@@ -32,17 +36,40 @@ pub(super) const ACTIONS: &[Action] = &[
         "nodes/enter-maintenance",
         OF_NODE,
         "Enter maintenance",
-        "Refused unless the data and the quorum can do without this host and the others that are in maintenance.",
+        "Refused unless the data and the quorum can do without this node and the others that are in maintenance.",
     )
     .fields(&[NODE])
     .in_rows()
-    .when(|subject| subject.cell("state") != "in maintenance")
+    .when(|subject| !matches!(&*subject.cell("state"), "in maintenance" | "being removed"))
     .run(|call| Box::pin(enter_maintenance(call))),
-    Action::new("nodes/exit-maintenance", OF_NODE, "Leave maintenance", "A host that is still down then counts as failed.")
+    Action::new("nodes/exit-maintenance", OF_NODE, "Leave maintenance", "A node that is still down then counts as failed.")
         .fields(&[NODE])
         .in_rows()
         .when(|subject| subject.cell("state") == "in maintenance")
         .run(|call| Box::pin(exit_maintenance(call))),
+    Action::new("nodes/remove", OF_NODE, "Remove", "Drains the node, and then removes its daemons. The node may be dead.")
+        .fields(&[NODE, super::AGAIN])
+        .when(|subject| subject.cell("state") != "being removed")
+        .run(|call| Box::pin(remove(call))),
+    Action::new("nodes/cancel-removal", OF_NODE, "Cancel the removal", "Daemons that are already removed stay so.")
+        .fields(&[NODE])
+        .when(|subject| subject.cell("state") == "being removed")
+        .run(|call| Box::pin(cancel_removal(call))),
+    Action::new(
+        "nodes/upgrade",
+        FormLocation::List(List::NODES),
+        "Upgrade",
+        "Restarts the daemons one at a time with the program that is installed on their nodes, or resumes that.",
+    )
+    .fields(&[
+        field("release", "Installed release", FieldKind::Text),
+        optional("clients", "Also restart clients with connections", FieldKind::Flag),
+    ])
+    .admin()
+    .run(|call| Box::pin(upgrade(call))),
+    Action::new("nodes/cancel-upgrade", FormLocation::List(List::NODES), "Cancel the upgrade", "A restart that has begun is completed.")
+        .admin()
+        .run(|call| Box::pin(cancel_upgrade(call))),
 ];
 
 async fn present(subject: &Subject<'_>, key: &'static str) -> Result<Prefill, ActionError> {
@@ -67,11 +94,38 @@ async fn set_witness(Call { caller, params, .. }: Call<'_>) -> Result<Done, Acti
 async fn enter_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let node = params.text("node")?;
     caller.enter_node_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }).await?;
-    Ok(Done::new(format!("Node {node} is in maintenance and may be stopped.")))
+    let rows = mdm_read!(caller, Nodes.list(ListRequest { name: node.clone(), ..ListRequest::default() }))?.nodes;
+    let costs = rows.iter().flat_map(|row| &row.costs_of_turn).map(|cost| format!(" Meanwhile {cost}."));
+    Ok(Done::new(format!("Node {node} is in maintenance and may be stopped.{}", String::from_iter(costs))))
 }
 
 async fn exit_maintenance(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
     let node = params.text("node")?;
     caller.exit_node_maintenance(NodeMaintenanceRequest { request: None, node: node.clone() }).await?;
-    Ok(Done::new(format!("Node {node} has left maintenance.")))
+    Ok(Done::new(format!("Node {node} leaves maintenance once it is back in service.")))
+}
+
+async fn remove(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let node = params.text("node")?;
+    params.confirm(&node)?;
+    caller.remove_node(NodeRemovalRequest { request: None, node: node.clone(), cancel: false }).await?;
+    Ok(Done::new(format!("Node {node} is being removed.")))
+}
+
+async fn cancel_removal(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let node = params.text("node")?;
+    caller.remove_node(NodeRemovalRequest { request: None, node: node.clone(), cancel: true }).await?;
+    Ok(Done::new(format!("Node {node} stays.")))
+}
+
+async fn upgrade(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let release = params.text("release")?;
+    let with_clients = params.flag("clients")?;
+    let begun = caller.upgrade(UpgradeRequest { request: None, release, with_clients, cancel: false }).await?;
+    Ok(Done::new(format!("The upgrade to {} is running.", begun.release)))
+}
+
+async fn cancel_upgrade(Call { caller, .. }: Call<'_>) -> Result<Done, ActionError> {
+    let cancelled = caller.upgrade(UpgradeRequest { cancel: true, ..UpgradeRequest::default() }).await?;
+    Ok(Done::new(format!("The upgrade to {} is cancelled.", cancelled.release)))
 }

@@ -151,6 +151,7 @@ rows! {
         let tone = match node.state.as_str() {
             "active" => Tone::Good,
             "down" => Tone::Bad,
+            "being removed" => Tone::Busy,
             other => Tone::from_state(other),
         };
         let releases = node.daemons.iter().map(|daemon| daemon.version.clone()).filter(|it| !it.is_empty());
@@ -171,6 +172,8 @@ rows! {
             Integer::Bytes(node.devices.iter().map(|device| device.capacity_bytes).sum()),
         "iops", "IOPS": IF_KNOWN = iops,
         "bytes_per_second", "Bandwidth": IF_KNOWN = bandwidth,
+        "id", "Id": TEXT = Text::Id(node.id),
+        "chore", "Chore": TEXT = node.chore.map(|chore| chore.description).unwrap_or_default(),
     }
 
     DOMAIN_COLUMNS,
