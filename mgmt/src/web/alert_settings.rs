@@ -28,6 +28,11 @@ pub(super) async fn show(State(app): State<Arc<App>>, viewer: Viewer) -> Respons
 }
 
 pub(super) fn schema() -> Value {
-    let channel = json!({"type": ["object", "null"], "additionalProperties": {"type": "string"}});
-    json!({"type": "object", "properties": {"webhook": channel, "email": channel}, "required": ["webhook", "email"]})
+    let channel = |keys: &[&str]| {
+        let properties = Value::from_iter(keys.iter().map(|key| (*key, json!({"type": "string"}))));
+        json!({"type": ["object", "null"], "properties": properties})
+    };
+    let webhook = channel(&["format"]);
+    let email = channel(&["server", "encryption", "from", "to", "user", "ehlo_name"]);
+    json!({"type": "object", "properties": {"webhook": webhook, "email": email}, "required": ["webhook", "email"]})
 }

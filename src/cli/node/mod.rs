@@ -143,7 +143,7 @@ fn record(row: &NodeRow) -> Record {
     let releases: BTreeSet<_> = row.daemons.iter().filter_map(|daemon| text(&daemon.version)).collect();
     Record::named(&row.name)
         .column("name", "NAME", &row.name)
-        .wide("id", "ID", text(&row.id))
+        .detail("id", "ID", text(&row.id))
         .column("state", "STATE", &row.state)
         .column("address", "ADDRESS", text(&row.address))
         .wide("networks", "NETWORKS", Value::names(row.networks.clone()))
@@ -155,7 +155,7 @@ fn record(row: &NodeRow) -> Record {
         .column("capacity_bytes", "CAPACITY", Value::Bytes(row.devices.iter().map(|it| it.capacity_bytes).sum()))
         .detail("disks", "DISKS", Value::sentences(disks.collect()))
         .column("releases", "RELEASE", Value::names(releases.into_iter().collect()))
-        .wide("chore", "CHORE", row.chore.as_ref().map(describe))
+        .detail("chore", "CHORE", row.chore.as_ref().map(describe))
 }
 
 fn describe(chore: &NodeChore) -> String {

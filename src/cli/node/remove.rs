@@ -126,7 +126,7 @@ fn unless_gone<T>(result: Result<T, Failure>) -> Result<Option<T>, Failure> {
     }
 }
 
-// Expires after 0.6: nodes have no ids, and so no chores, while an MDM or a server runs 0.6.0.
+// Expires after 0.7: nodes have no ids, and so no chores, while an MDM or a server runs 0.6.0.
 async fn remove_step_by_step(
     session: &Session,
     row: &NodeRow,

@@ -29,6 +29,7 @@ use crate::{
 const RESTART_MS: u64 = 300_000;
 /// An MDM that lacks more log entries than this is still catching up; a busy one always lacks a few.
 const MAX_LAG: u64 = 1_024;
+const MAX_UNHEARD_NAMES: usize = 3;
 
 /// What each process has reported since the upgrade began; `None` from one that cannot restart itself.
 pub type Programs = BTreeMap<ProcessId, Option<InstalledProgram>>;
@@ -65,7 +66,9 @@ pub fn progress(scene: &Scene<'_>, upgrade: &Upgrade, programs: &Programs) -> Pr
     }
     // A problem anywhere shows before the next restart.
     if !unheard.is_empty() {
-        return Progress::waiting(format!("waiting for a report from {}", format_names(&unheard)));
+        // The text changes seldom, because the command prints each one.
+        let whom = if unheard.len() <= MAX_UNHEARD_NAMES { format_names(&unheard) } else { "the daemons".to_owned() };
+        return Progress::waiting(format!("waiting for reports from {whom}"));
     }
     // The leader goes last, so that there is only one election.
     let leads = |daemon: &Daemon| daemon.kind == Kind::Mdm && scene.quorum.leader == Some(MdmId(daemon.id));
@@ -78,7 +81,8 @@ pub fn progress(scene: &Scene<'_>, upgrade: &Upgrade, programs: &Programs) -> Pr
         return Progress::waiting(format!("{} is next, but {why}", label(daemon)));
     }
     let begin = proto::BeginRestart { daemon: Some(daemon.key()), process_id: daemon.process.as_bytes().to_vec() };
-    Progress::proposing(format!("{} is next", label(daemon)), node.command(Change::BeginRestart(begin)))
+    let what = format!("node {} is restarting {}", node.name, label(daemon));
+    Progress::proposing(what, node.command(Change::BeginRestart(begin)))
 }
 
 /// Returns the command that sets the state of the upgrade.

@@ -108,6 +108,8 @@ impl<'a> Sighting<'a> {
     fn has_left(&self, first: &Self) -> bool {
         // A client or a console counts as active for a while after it has stopped.
         let runs = |it: &Self| it.daemon.is_active && matches!(it.daemon.kind, Kind::Sds | Kind::Mdm);
-        self.place() != first.place() && (self.has_other_host_name(first) || (runs(self) && runs(first)))
+        // Only its host name has placed a daemon on the loopback, so it leaves once other nodes share that.
+        let is_elsewhere = self.address.is_none() || self.has_other_host_name(first) || (runs(self) && runs(first));
+        self.place() != first.place() && is_elsewhere
     }
 }

@@ -43,7 +43,7 @@ impl Alerts for AlertsService {
         let mut recorded = !stale && (is_due || !changes.set.is_empty());
         let before = shared.clone().unwrap_or_default();
         if recorded && before.with(&changes) != before {
-            // Expires after 0.6: its MDMs cannot record the author, and the channel matters more.
+            // Expires after 0.7: its MDMs cannot record the author, and the channel matters more.
             if !changes.who.is_empty()
                 && self.mdm.members().require_command_version(ALERT_AUTHOR_VERSION).await.is_err()
             {

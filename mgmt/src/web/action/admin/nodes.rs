@@ -3,7 +3,7 @@
 use pflex_admin::mdm_read;
 use pflex_proto::pb::{
     ListRequest, NodeMaintenanceRequest, NodeRemovalRequest, SetNodeFaultSetRequest, SetNodeWitnessRequest,
-    UpgradeRequest,
+    ShowUpgradeRequest, UpgradeRequest, upgrade_status::State,
 };
 
 use crate::web::{
@@ -69,11 +69,17 @@ pub(super) const ACTIONS: &[Action] = &[
     .run(|call| Box::pin(upgrade(call))),
     Action::new("nodes/cancel-upgrade", FormLocation::List(List::NODES), "Cancel the upgrade", "A restart that has begun is completed.")
         .admin()
-        .run(|call| Box::pin(cancel_upgrade(call))),
+        .prefill(|subject| Box::pin(is_upgrading(subject)))
+    .run(|call| Box::pin(cancel_upgrade(call))),
 ];
 
 async fn present(subject: &Subject<'_>, key: &'static str) -> Result<Prefill, ActionError> {
     Ok(Prefill::default().value(key, subject.cell(key)))
+}
+
+async fn is_upgrading(subject: &Subject<'_>) -> Result<Prefill, ActionError> {
+    let upgrade = mdm_read!(subject.viewer.caller, Nodes.show_upgrade(ShowUpgradeRequest {}));
+    Ok(Prefill::offered_if(upgrade.is_ok_and(|it| matches!(it.state(), State::Running | State::Stopped))))
 }
 
 async fn set_fault_set(Call { caller, params, .. }: Call<'_>) -> Result<Done, ActionError> {

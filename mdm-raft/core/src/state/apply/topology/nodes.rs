@@ -66,7 +66,10 @@ impl feature::Nodes {
     }
 
     pub(in crate::state::apply) fn change_node_event(&self, command: &proto::ChangeNode) -> Option<AuditEvent> {
+        let before = self.node_records.get_before(command.node_id).and_then(|row| row.chore.as_ref());
         let (kind, what) = match command.change.as_ref()? {
+            // The daemon's start is an event already.
+            Change::ExitMaintenance(_) if before.is_some_and(|it| it.kind() == ChoreKind::Restart) => return None,
             Change::FaultSet(set) if set.is_empty() => ("node.fault-set", "is in no fault set".to_owned()),
             Change::FaultSet(set) => ("node.fault-set", format!("is in fault set {set}")),
             Change::Witness(true) => ("node.witness", "is a witness: its MDM hands leadership on".to_owned()),

@@ -124,6 +124,13 @@ fn a_node_that_dies_in_its_turn_is_reported_and_removed_without_the_rebuild_dela
     assert!(finding(&site, Code::MaintenanceOverdue).unwrap().contains("`pflex node remove s2`"));
     site.run("node remove s2").unwrap();
     assert!(finding(&site, Code::NodeChore).unwrap().contains("replicas left"));
+    for _ in 0..40 {
+        if site.world.state.sds_by_name("s2").is_some() {
+            site.tick(true);
+        }
+    }
+    let findings = site.findings();
+    assert!(findings.iter().any(|it| it.code == Code::MdmDown && it.is_planned), "the rest raises an alert of its own");
     site.pass(40);
     assert_eq!(layout(&site), ["s1 mdm1", "s3 mdm3", "s4 mdm4"]);
     assert!(site.findings().iter().all(|finding| finding.severity == Severity::Info));
