@@ -27,7 +27,11 @@ use crate::{
 const CONSOLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(env: &CommandEnv, session: &Session, name: &str, args: ConfirmArgs) -> Result<(), Failure> {
-    let row = fetch(session, name, Freshness::Linearizable).await?;
+    let mut row = fetch(session, name, Freshness::Linearizable).await?;
+    // A machine that has taken the node's place since the removal began is no part of it.
+    if row.chore.as_ref().is_some_and(|chore| chore.kind() == node_chore::Kind::Removal) {
+        row.daemons.retain(|daemon| daemon.leaving);
+    }
     let status = fetch_status(session, Freshness::Linearizable).await?;
     let what = format!("remove node {name}");
     let plan = session.run(&what, async |admin| admin.plan_node_removal(name, &row, &status).await).await?;
@@ -97,7 +101,7 @@ async fn follow(
         match row.chore.as_ref().filter(|chore| chore.kind() == node_chore::Kind::Removal) {
             // This command may depend on the MDM's certificate, and could not ask for the outcome afterwards.
             Some(chore) if chore.removes_mdm => {
-                for mdm in daemons_of(&row, ComponentKind::Mdm).filter(|it| was_on(node, it)) {
+                for mdm in daemons_of(&row, ComponentKind::Mdm).filter(|it| it.leaving) {
                     eprintln!("{}", step(session, mdm).await?);
                 }
             }

@@ -13,7 +13,7 @@ use crate::{
     quorum::Quorum,
     state::{
         Daemon, Node, PgState, State,
-        model::{ChoreKind, Kind, Pool},
+        model::{Chore, ChoreKind, Kind, Pool},
     },
 };
 
@@ -176,8 +176,10 @@ fn absence(state: &State, quorum: &Quorum, node: &Node, daemon: &Daemon) -> Abse
     let has_turn = |server: &Daemon| state.sds(SdsId(server.id as u32)).is_some_and(|sds| sds.maintenance.is_some());
     // The maintenance of one server among several excuses no other daemon.
     let is_nodes_turn = node.is_in_maintenance && servers().all(has_turn);
-    // Its data has moved, so the daemons that go next are no news.
-    let is_leaving = node.chore_kind() == Some(ChoreKind::Removal) && servers().next().is_none();
+    // Its data has moved, so the daemons that go next are no news, unless they cannot go.
+    let is_next =
+        |it: &Chore| it.kind() == ChoreKind::Removal && it.obstacle.is_empty() && it.daemons.contains(&daemon.key());
+    let is_leaving = node.chore.as_ref().is_some_and(is_next) && servers().next().is_none();
     let is_planned = match daemon.kind {
         _ if is_leaving => true,
         Kind::Sds => has_turn(daemon),

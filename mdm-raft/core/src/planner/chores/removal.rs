@@ -33,7 +33,7 @@ fn remove(scene: &Scene<'_>, task: &Task<'_>, daemon: DaemonId) -> Option<Progre
     Some(match Kind::from_code(daemon.kind)? {
         Kind::Sds => drain(scene, task, SdsId(daemon.id as u32)).unwrap_or_else(|| delete(proto::Object::Sds)),
         Kind::Sdc => delete(proto::Object::Sdc),
-        Kind::Mgmt => remove_console(scene, Component { kind: Kind::Mgmt, id: daemon.id as u32 }, name, what),
+        Kind::Mgmt => remove_console(scene, task, Component { kind: Kind::Mgmt, id: daemon.id as u32 }, name, what),
         Kind::Mdm => {
             let member = scene.quorum.member(MdmId(daemon.id))?;
             Progress { step: Some(Step::RemoveMdm(member.id)), ..Progress::waiting(what) }
@@ -66,12 +66,15 @@ fn drain(scene: &Scene<'_>, task: &Task<'_>, sds: SdsId) -> Option<Progress> {
 }
 
 /// A console would register again. Deleting its join token revokes its certificate, so that it becomes inactive.
-fn remove_console(scene: &Scene<'_>, console: Component, name: String, what: String) -> Progress {
+fn remove_console(scene: &Scene<'_>, task: &Task<'_>, console: Component, name: String, what: String) -> Progress {
     if let Some(token) = scene.state.auth().all_join_tokens().find(|token| token.console() == Some(&name)) {
         return Progress::proposing(what, Body::DeleteJoinToken(proto::DeleteJoinToken { id: token.id.0 }));
     }
     if scene.state.health_of(console).is_some_and(|health| health.status == Status::Active) {
-        return Progress::waiting(format!("{WHAT}: console {name} is still active"));
+        // One that was down at the beginning may have had no token.
+        let has_started = scene.state.registrations_of(console).any(|it| it.at_wall_ms > task.chore.wall_ms);
+        let remedy = has_started.then(|| "stop it".to_owned());
+        return Progress { remedy, ..Progress::waiting(format!("{WHAT}: console {name} is still active")) };
     }
     Progress::proposing(what, Body::RemoveConsole(proto::RemoveConsole { name }))
 }

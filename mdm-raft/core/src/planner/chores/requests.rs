@@ -41,10 +41,13 @@ pub fn exit_maintenance(scene: &Scene<'_>, node: &Node) -> Change {
 /// # Errors
 /// If the name may not mean all of the node, or the quorum needs the node.
 pub fn remove(scene: &Scene<'_>, node: &Node, name: &str, used: Vec<proto::PoolUse>) -> Result<Change, String> {
+    // A repeated request is for the same daemons, not for those of a machine that has taken the node's place.
+    if let Some(running) = node.chore.as_ref().filter(|chore| chore.kind() == ChoreKind::Removal) {
+        return Ok(Change::BeginRemoval(proto::BeginRemoval { daemons: running.daemons.clone(), used }));
+    }
     let is_whole = name == node.address || node.id.is_some_and(|id| id.to_hex() == name);
-    let is_repeated = node.chore_kind() == Some(ChoreKind::Removal);
     // A new machine with the address and the host name of a dead one forms one node with it.
-    if !is_whole && !is_repeated && [Kind::Sds, Kind::Sdc].iter().any(|kind| node.daemons_of(*kind).count() > 1) {
+    if !is_whole && [Kind::Sds, Kind::Sdc].iter().any(|kind| node.daemons_of(*kind).count() > 1) {
         return Err(format!(
             "it has several servers or clients; see `pflex node show {name}`; name the node by its address to remove \
              all, or use `pflex sds remove` and `pflex sdc remove`"

@@ -21,7 +21,7 @@ use crate::{
     },
     state::{
         Daemon, Node,
-        model::{Kind, Upgrade, UpgradeState},
+        model::{Kind, Sdc, Upgrade, UpgradeState},
     },
 };
 
@@ -29,6 +29,7 @@ use crate::{
 const RESTART_MS: u64 = 300_000;
 /// An MDM that lacks more log entries than this is still catching up; a busy one always lacks a few.
 const MAX_LAG: u64 = 1_024;
+const EMBEDDED: &str = "part of an application that has no control port";
 const MAX_UNHEARD_NAMES: usize = 3;
 
 /// What each process has reported since the upgrade began; `None` from one that cannot restart itself.
@@ -47,6 +48,10 @@ enum Verdict {
 pub fn progress(scene: &Scene<'_>, upgrade: &Upgrade, programs: &Programs) -> Progress {
     if let Some(task) = scene.tasks().next() {
         return Progress::waiting(format!("node {} is {}", task.name(), scene.progress(&task).what));
+    }
+    // Unlike a turn, that may last without a warning.
+    if let Some(sds) = scene.state.all_sds().find(|sds| sds.protected.is_some()) {
+        return stop(upgrade, format!("server {} is in protected maintenance; end that", sds.name));
     }
     if let Some(node) = scene.nodes.iter().find(|node| node.is_in_maintenance) {
         return Progress::waiting(format!("node {} is in maintenance", node.name));
@@ -73,6 +78,7 @@ pub fn progress(scene: &Scene<'_>, upgrade: &Upgrade, programs: &Programs) -> Pr
     // The leader goes last, so that there is only one election.
     let leads = |daemon: &Daemon| daemon.kind == Kind::Mdm && scene.quorum.leader == Some(MdmId(daemon.id));
     let Some((node, daemon)) = due.iter().min_by_key(|(_, daemon)| leads(daemon)) else {
+        left_out.extend(Some(clients_on_no_node(scene, upgrade)).filter(|it| !it.is_empty()).map(|it| (EMBEDDED, it)));
         let left_out = left_out.iter().map(|(why, names)| format!("{}: {why}", format_names(names))).collect();
         let finished = Upgrade { state: UpgradeState::Finished.into(), left_out, ..upgrade.clone() };
         return Progress::proposing("finishing", change(finished));
@@ -151,6 +157,15 @@ fn judge(scene: &Scene<'_>, upgrade: &Upgrade, daemon: &Daemon, report: Option<&
         }
         Some(Some(_)) => Verdict::Due,
     }
+}
+
+/// Returns the clients that run another release, and have no address to place them by.
+fn clients_on_no_node(scene: &Scene<'_>, upgrade: &Upgrade) -> Vec<String> {
+    let is_missed = |sdc: &&Sdc| {
+        sdc.registration.as_ref().is_some_and(|it| it.addresses.control.is_empty() && it.version != upgrade.release)
+            && scene.state.nodes().active_client_since(&sdc.name).is_some()
+    };
+    scene.state.all_sdcs().filter(is_missed).map(|sdc| format!("client {}", sdc.name)).collect()
 }
 
 /// Says why no daemon of `node` can restart now.

@@ -136,7 +136,10 @@ impl Chores {
         let key = task.chore.revision;
         let is_mdm_early =
             matches!(step, Step::RemoveMdm(_)) && now < *delays.mdms.entry(key).or_insert(now + MDM_DELAY);
-        if is_mdm_early || delays.retries.get(&key).is_some_and(|due| now < *due) {
+        // An earlier chore's step may have taken long, and this chore may have been cancelled meanwhile.
+        let has_ended =
+            self.mdm.read_local(|state| state.nodes().with_chores().all(|(_, chore)| chore.revision != key));
+        if has_ended || is_mdm_early || delays.retries.get(&key).is_some_and(|due| now < *due) {
             return Ok(());
         }
         let obstacle = match self.take(step).await {

@@ -248,7 +248,7 @@ fn row(scene: &Scene<'_>, node: &Node) -> pb::NodeRow {
         state: state.nodes().state_of(node).as_str().to_lowercase(),
         fault_set: node.fault_set.and_then(|id| state.fault_set(id)).map(|set| set.name.clone()).unwrap_or_default(),
         witness: quorum.members.iter().any(|member| member.is_witness && node.runs(member.id)),
-        daemons: node.daemons.iter().map(|daemon| daemon_message(quorum, daemon)).collect(),
+        daemons: node.daemons.iter().map(|daemon| daemon_message(quorum, node, daemon)).collect(),
         devices,
         id: node.id.map(NodeId::to_hex).unwrap_or_default(),
         chore: chore_message(scene, node),
@@ -257,7 +257,7 @@ fn row(scene: &Scene<'_>, node: &Node) -> pb::NodeRow {
     }
 }
 
-fn daemon_message(quorum: &Quorum, daemon: &Daemon) -> pb::NodeDaemon {
+fn daemon_message(quorum: &Quorum, node: &Node, daemon: &Daemon) -> pb::NodeDaemon {
     let member = quorum.member(MdmId(daemon.id)).filter(|_| daemon.kind == Kind::Mdm);
     let role = member.map_or("", |member| match member.role {
         _ if quorum.leader == Some(member.id) => "leader",
@@ -271,6 +271,8 @@ fn daemon_message(quorum: &Quorum, daemon: &Daemon) -> pb::NodeDaemon {
         Kind::Sdc => ComponentKind::Sdc,
         Kind::Mgmt => ComponentKind::Mgmt,
     };
+    let removal = node.chore.as_ref().filter(|chore| chore.kind() == ChoreKind::Removal);
+    let leaving = removal.is_some_and(|chore| chore.daemons.contains(&daemon.key()));
     let Daemon { id, name, is_active: active, version, .. } = daemon.clone();
-    pb::NodeDaemon { kind: kind.into(), id, name, active, version, role: role.to_owned() }
+    pb::NodeDaemon { kind: kind.into(), id, name, active, version, role: role.to_owned(), leaving }
 }

@@ -107,12 +107,18 @@ impl feature::Nodes {
         if self.is_recovering() {
             return Err(target.refusal(RECOVERING));
         }
+        let chore = match self.chore_of(target.id).filter(|chore| chore.kind() == ChoreKind::Removal) {
+            Some(running) => Chore { obstacle: String::new(), ..running.clone() },
+            None => Chore { daemons: begin.daemons.clone(), ..new_chore(context, target, ChoreKind::Removal) },
+        };
+        let mdms = Vec::from_iter(chore.daemons.iter().filter(|it| it.is(Kind::Mdm)).map(|it| it.id));
+        let target = &Target { servers: self.servers_in(&chore), mdms: &mdms, ..*target };
         // Other nodes would get turns that count on this one, although it may be stopped at any moment.
         if target.servers.iter().any(|sds| sds.alive && sds.maintenance.is_some() && sds.protected.is_none()) {
             let name = target.name;
             return Err(target.refusal(format!("it is in maintenance; run `pflex node maintenance exit {name}` first")));
         }
-        for client in begin.daemons.iter().filter(|daemon| daemon.is(Kind::Sdc)) {
+        for client in chore.daemons.iter().filter(|daemon| daemon.is(Kind::Sdc)) {
             let mut volumes = self.mappings_to(SdcId(client.id as u32)).filter_map(|it| self.volume(it.volume));
             if let Some(volume) = volumes.find(|volume| !volume.is_internal()) {
                 return Err(target.refusal(format!("volume {} is mapped to it; unmap it first", volume.name)));
@@ -126,25 +132,15 @@ impl feature::Nodes {
         self.rebuild_mut().drain_devices(context, &devices);
         // Nothing is rebuilt for a server in maintenance.
         self.exit_maintenance(context, target)?;
-        let chore = match self.chore_of(target.id).filter(|chore| chore.kind() == ChoreKind::Removal) {
-            Some(running) => {
-                // A console whose certificate is revoked already is not named again.
-                let mut daemons: Vec<_> = running.daemons.iter().chain(&begin.daemons).copied().collect();
-                daemons.sort_by_key(|daemon| daemon.removal_order());
-                daemons.dedup();
-                Chore { daemons, obstacle: String::new(), ..running.clone() }
-            }
-            None => Chore { daemons: begin.daemons.clone(), ..new_chore(context, target, ChoreKind::Removal) },
-        };
         self.set_chore(target, Some(chore));
         Ok(())
     }
 
     pub(super) fn cancel_removal(&mut self, context: Context, target: &Target<'_>) -> Result<(), CommandRejection> {
-        if self.chore_of(target.id).is_none_or(|chore| chore.kind() != ChoreKind::Removal) {
+        let Some(removal) = self.chore_of(target.id).filter(|chore| chore.kind() == ChoreKind::Removal) else {
             return Err(target.refusal("it is not being removed"));
-        }
-        for sds in &target.servers {
+        };
+        for sds in self.servers_in(removal) {
             if self.devices_of(sds.id).any(|device| device.draining.is_some() && !device.drain_is_temporary) {
                 let cancel = proto::Drain { sds: sds.name.clone(), cancel: true, ..proto::Drain::default() };
                 self.rebuild_mut().drain(context, &cancel)?;
@@ -247,6 +243,11 @@ impl feature::Nodes {
         };
         let what = format!("the upgrade to {} {what}", upgrade.release);
         Some(AuditEvent::new("cluster.upgrade", "cluster", what).with_severity(severity))
+    }
+
+    fn servers_in(&self, chore: &Chore) -> Vec<Sds> {
+        let servers = chore.daemons.iter().filter(|daemon| daemon.is(Kind::Sds));
+        servers.filter_map(|daemon| self.sds(SdsId(daemon.id as u32)).cloned()).collect()
     }
 
     fn set_chore(&mut self, target: &Target<'_>, chore: Option<Chore>) {

@@ -21,7 +21,7 @@ use crate::{
         State,
         apply::{CommandRejection, Context, Effect, audit::AuditEvent, done, pg::count_move},
         feature,
-        model::{Device, Moment, Pg, Sds},
+        model::{ChoreKind, Device, Moment, Pg, Sds},
     },
 };
 
@@ -40,6 +40,11 @@ impl feature::Topology {
         let object = format!("sds {}", enter.name);
         if self.is_recovering() {
             let what = "the cluster is recovering from a backup; try again after `pflex cluster end-recovery`";
+            return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
+        }
+        // The restarting server may not be in maintenance, and the end of its restart would end this one.
+        if self.nodes().with_chores().any(|(_, chore)| chore.kind() == ChoreKind::Restart) {
+            let what = "the upgrade is restarting a daemon; try again after that";
             return Err(CommandRejection::new(ErrorCode::Precondition, object, what));
         }
         let since = context.moment();

@@ -82,6 +82,23 @@ fn a_new_machine_at_the_address_of_a_dead_one_is_another_node_and_outlives_its_r
 }
 
 #[test]
+fn a_repeated_removal_spares_a_newcomer_with_the_address_and_the_host_name_of_the_node() {
+    let mut site = Site::new(4);
+    site.power(2, false);
+    site.pass(2);
+    site.run("node remove s2").unwrap();
+    site.add(5);
+    site.machine(5).address = "10.0.0.2".into();
+    site.machine(5).host_name = "host2".into();
+    site.tick(false);
+    assert_eq!(layout(&site)[1], "s2 s5 mdm2 mdm5");
+    site.run("node remove 10.0.0.2").unwrap();
+    site.pass(40);
+    assert_eq!(layout(&site), ["s1 mdm1", "s5 mdm5", "s3 mdm3", "s4 mdm4"]);
+    assert!(site.world.state.all_devices().all(|device| device.draining.is_none()));
+}
+
+#[test]
 fn ids_return_from_the_disks_and_a_backup_brings_back_no_chore() {
     let mut site = Site::new(4);
     site.run("node remove s4").unwrap();
@@ -194,6 +211,7 @@ fn an_upgrade_restarts_nothing_until_the_release_is_installed_everywhere_and_spa
     // This client never comes back.
     upgrade(&mut site, "cluster upgrade --clients");
     assert!(site.world.state.nodes().is_to_restart(ProcessId::from_bytes([201; 16])));
+    assert!(site.run("node maintenance enter s2").unwrap_err().contains("the upgrade is restarting a daemon"));
     site.world.now += 300_000;
     site.pass(3);
     assert!(finding(&site, Code::UpgradeStopped).unwrap().contains("client c1 is not back"));
