@@ -1,4 +1,4 @@
-"""The chores of docs/guides/nodes.md, with its commands. The applications run throughout, and the network has a fault."""
+"""The chores of docs/guides/nodes.md, with its commands, under load and during a fault of the network."""
 
 import functools
 import random
@@ -23,7 +23,7 @@ class Chores:
         return [self._during_a_fault(chore) for chore in chores]
 
     def _during_a_fault(self, chore: Callable[[], str]) -> Callable[[], str]:
-        """The fault is on one switch, so the cluster must stay whole. It lasts until the chore's commands have ended."""
+        """The fault is on one switch, so the cluster must stay whole. It lasts as long as the chore's commands."""
 
         @functools.wraps(chore)
         def step() -> str:
@@ -63,8 +63,8 @@ class Chores:
         summary = self._testbed.power_off([dead])
         new = self._site.add_host(10, dead.rack)
         self._site.join(new, f"--fault-set={new.rack}")
-        admin = self._site.admin()
-        with subprocess.Popen([*admin.command, "node", "remove", dead.name, "--yes"], stderr=subprocess.PIPE) as removal:
+        command = [*map(str, self._site.admin().command), "node", "remove", dead.name, "--yes"]
+        with subprocess.Popen(command, stderr=subprocess.PIPE) as removal:
             wait_for("the removal to begin", lambda: self._states().get(dead.name) in ("being removed", None))
             removal.kill()
         leader = self._leader()
