@@ -371,15 +371,18 @@ pub(super) async fn unrecoverable_pools(session: &Session) -> Result<BTreeSet<St
 /// Findings that no wait ends: they need an operator, another scrub, or the host of an attachment or a path.
 const LASTING: &[Code] = &[
     Code::AttachmentFailed,
+    Code::ChoreStuck,
     Code::DataLost,
     Code::DataUnreadable,
     Code::FormerMdm,
     Code::HostNoPath,
     Code::LimitReached,
+    Code::MaintenanceOverdue,
     Code::PoolFull,
     Code::PoolNearlyFull,
     Code::ReplicasDiffer,
     Code::ScrubErrors,
+    Code::UpgradeStopped,
 ];
 
 /// Checks health, ignoring faults that this directory's processes cannot fix. `own` are their names, `undersized_pools`
@@ -459,13 +462,14 @@ mod tests {
     }
 
     #[test]
-    fn a_full_pool_is_not_waited_for() {
+    fn what_needs_an_operator_is_not_waited_for() {
         let check = |code| {
             let reason = Reason::new(code, pflex_proto::health::Severity::Critical, "pool a".into(), "x".into());
             let status = ClusterStatus { reasons: vec![reason], ..ClusterStatus::default() };
             check_own_health(&status, &[], &BTreeSet::new())
         };
         assert_eq!(check(Code::PoolFull), Ok(()));
+        assert_eq!(check(Code::UpgradeStopped), Ok(()));
         assert!(check(Code::PgsUnavailable).is_err());
     }
 
