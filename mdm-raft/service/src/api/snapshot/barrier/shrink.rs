@@ -83,5 +83,7 @@ impl Barriers {
 
 /// The error message for a shrink that would discard the volume's data at byte `at`.
 pub(super) fn data_beyond_message(at: u64) -> String {
-    format!("it has data beyond the new size, at byte {at}; trim that range first, or pass --discard-data")
+    format!(
+        "it has data beyond the new size, at byte {at}; trim that range first, or use `pflex volume resize --discard-data`"
+    )
 }
