@@ -4,8 +4,9 @@
 //! The store persists the table with the writes; this in-memory copy avoids disk reads. It is bounded: each write
 //! carries its client's low-water mark, and operations below the mark are forgotten and rejected from then on.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
+use pflex_base::fast_map::FastMap;
 use pflex_proto::ids::{ChunkId, OperationId, Sequence, Version};
 
 use super::{
@@ -37,7 +38,7 @@ struct ClientOperations {
 /// The table that deduplicates resent writes.
 #[derive(Debug, Default, Clone)]
 pub(super) struct OperationTable {
-    clients: HashMap<ClientKey, ClientOperations>,
+    clients: FastMap<ClientKey, ClientOperations>,
     /// The number of executed writes recorded for deduplication, across all clients.
     executed: usize,
 }

@@ -6,8 +6,7 @@
 
 pub(super) mod failover_wait;
 
-use std::collections::HashMap;
-
+use pflex_base::fast_map::FastMap;
 use pflex_proto::ids::{DeviceId, Epoch, Incarnation, Member, PgId};
 
 use super::{
@@ -47,10 +46,10 @@ pub struct Leases {
     /// When the device was opened. It has forgotten the leases that it granted before, so it waits as if it had granted
     /// them all at that moment.
     opened_at: Time,
-    held: HashMap<Member, HeldLease>,
-    granted: HashMap<Member, Time>,
+    held: FastMap<Member, HeldLease>,
+    granted: FastMap<Member, Time>,
     /// The newest incarnation of each device that is proven dead.
-    dead: HashMap<DeviceId, Incarnation>,
+    dead: FastMap<DeviceId, Incarnation>,
     /// Updated by the driver before each tick.
     pub progress: PeerProgress,
 }
@@ -58,7 +57,7 @@ pub struct Leases {
 #[derive(Debug)]
 struct HeldLease {
     until: Time,
-    epochs: HashMap<PgId, Epoch>,
+    epochs: FastMap<PgId, Epoch>,
 }
 
 impl Leases {
@@ -67,9 +66,9 @@ impl Leases {
         Self {
             own,
             opened_at,
-            held: HashMap::new(),
-            granted: HashMap::new(),
-            dead: HashMap::new(),
+            held: FastMap::default(),
+            granted: FastMap::default(),
+            dead: FastMap::default(),
             progress: PeerProgress::default(),
         }
     }

@@ -4,8 +4,9 @@
 //!
 //! A chunk has one lock at a time. Writes that arrive meanwhile queue behind it and are readmitted in order.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
+use pflex_base::fast_map::FastMap;
 use pflex_proto::ids::{ChunkId, Member};
 
 use crate::{
@@ -60,8 +61,8 @@ impl<D> ChunkLock<D> {
 /// The chunks that a primary has locked against client writes.
 #[derive(Debug)]
 pub(crate) struct ChunkLocks<D> {
-    chunks: HashMap<ChunkId, ChunkLock<D>>,
-    merging: HashMap<RequestId, ChunkId>,
+    chunks: FastMap<ChunkId, ChunkLock<D>>,
+    merging: FastMap<RequestId, ChunkId>,
     /// The chunks locked because more in-flight writes would let their replicas differ too much (layer rule L9).
     throttled: BTreeSet<ChunkId>,
     queued: usize,
@@ -69,7 +70,7 @@ pub(crate) struct ChunkLocks<D> {
 
 impl<D> Default for ChunkLocks<D> {
     fn default() -> Self {
-        Self { chunks: HashMap::new(), merging: HashMap::new(), throttled: BTreeSet::new(), queued: 0 }
+        Self { chunks: FastMap::default(), merging: FastMap::default(), throttled: BTreeSet::new(), queued: 0 }
     }
 }
 

@@ -4,8 +4,9 @@
 //! empties this table) and the leases must still be valid. The reply waits until every overlapping write ordered by
 //! then has committed, because the data may include it. Writes ordered later cannot be in the data.
 
-use std::{collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
+use pflex_base::fast_map::FastMap;
 use pflex_proto::ids::{ChunkId, Sequence};
 use pflex_proto::layer_tree::View;
 
@@ -41,13 +42,13 @@ struct PendingRead {
 /// The client reads that a primary has started and not yet answered.
 #[derive(Debug)]
 pub(crate) struct Reads<D> {
-    reading: HashMap<RequestId, PendingRead>,
+    reading: FastMap<RequestId, PendingRead>,
     parked: Vec<ParkedRead<D>>,
 }
 
 impl<D> Default for Reads<D> {
     fn default() -> Self {
-        Self { reading: HashMap::new(), parked: Vec::new() }
+        Self { reading: FastMap::default(), parked: Vec::new() }
     }
 }
 

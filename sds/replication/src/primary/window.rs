@@ -3,8 +3,9 @@
 //! Invariant: their sequences have no gaps, so an entry is found by subtraction. A count per chunk lets most overlap
 //! checks skip scanning the window.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
+use pflex_base::fast_map::FastMap;
 use pflex_proto::ids::{ChunkId, Sequence};
 
 use crate::{
@@ -29,14 +30,14 @@ pub(crate) struct InFlight<D> {
 #[derive(Debug)]
 pub(crate) struct WriteWindow<D> {
     window: VecDeque<InFlight<D>>,
-    per_chunk: HashMap<ChunkId, StackWrites>,
+    per_chunk: FastMap<ChunkId, StackWrites>,
     /// Emptied lists of waiting requests, kept for reuse so that a steady stream of writes allocates none.
     spare: Vec<Vec<RequestId>>,
 }
 
 impl<D> Default for WriteWindow<D> {
     fn default() -> Self {
-        Self { window: VecDeque::new(), per_chunk: HashMap::new(), spare: Vec::new() }
+        Self { window: VecDeque::new(), per_chunk: FastMap::default(), spare: Vec::new() }
     }
 }
 
