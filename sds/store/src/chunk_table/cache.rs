@@ -3,11 +3,10 @@
 //! **Invariant (S13):** a chunk is evicted only while its row equals it. So a chunk stays while it
 //! has pending changes, and until the checkpoint that holds its last change has committed.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Bound,
-};
+use std::collections::VecDeque;
 
+use indexmap::IndexMap;
+use pflex_common::fast_map::FastHasher;
 use pflex_proto::{
     ids::{ChunkId, PgId},
     sizes_and_chunk_to_pg::BLOCKS_PER_CHUNK,
@@ -56,19 +55,20 @@ impl Entry {
 /// The chunks whose full state is in memory.
 #[derive(Debug, Default)]
 pub(crate) struct RowCache {
-    entries: BTreeMap<ChunkId, Box<Entry>>,
+    /// The clock passes over them by position. Clients choose the keys, but nothing shows them the seeded hashes.
+    entries: IndexMap<ChunkId, Box<Entry>, FastHasher>,
     limit: usize,
     bytes: usize,
     unsaved_bytes: usize,
-    /// The last chunk that the clock has examined.
-    hand: Option<ChunkId>,
+    /// The position of the last entry that the clock has examined.
+    hand: usize,
     arrived: VecDeque<(ChunkId, usize)>,
     arrived_bytes: usize,
 }
 
 /// Estimates the memory that a chunk takes in the cache. Its journaled blocks count towards the journal instead.
 pub(super) fn cached_bytes(summary: &ChunkSummary) -> usize {
-    // The entry's share of the tree's nodes, and the allocator's rounding.
+    // The entry's share of the map, and the allocator's rounding.
     const OVERHEAD: usize = 96;
     let checksums = if summary.has_unit() { BLOCKS_PER_CHUNK as usize * size_of::<u32>() } else { 0 };
     let layers = summary.upper_layers as usize * size_of::<Layer>();
@@ -94,6 +94,9 @@ impl RowCache {
     pub(crate) fn set_limit(&mut self, limit: u64) {
         self.limit = usize::try_from(limit).unwrap_or(usize::MAX);
         self.evict();
+        if self.entries.capacity() > 4 * self.entries.len() {
+            self.entries.shrink_to_fit();
+        }
     }
 
     pub(crate) fn get(&self, id: &ChunkId) -> Option<&Chunk> {
@@ -195,7 +198,7 @@ impl RowCache {
     }
 
     fn remove(&mut self, id: ChunkId) {
-        self.bytes -= self.entries.remove(&id).map_or(0, |entry| entry.bytes);
+        self.bytes -= self.entries.swap_remove(&id).map_or(0, |entry| entry.bytes);
     }
 
     fn evict(&mut self) {
@@ -208,16 +211,12 @@ impl RowCache {
 
     /// Advances the clock to the next evictable chunk that has not been used since the clock last passed it.
     fn find_victim(&mut self) -> Option<ChunkId> {
-        let mut steps = SEARCH_STEPS.min(2 * self.entries.len());
-        while steps > 0 {
-            let from = self.hand.take().map_or(Bound::Unbounded, Bound::Excluded);
-            for (id, entry) in self.entries.range_mut((from, Bound::Unbounded)) {
-                steps -= 1;
-                let is_victim = !std::mem::take(&mut entry.referenced) && entry.is_evictable();
-                if is_victim || steps == 0 {
-                    self.hand = Some(*id);
-                    return is_victim.then_some(*id);
-                }
+        // The newest entry takes a victim's place, and so has a whole round before it is examined.
+        for _ in 0..SEARCH_STEPS.min(2 * self.entries.len()) {
+            self.hand = (self.hand + 1) % self.entries.len();
+            let (id, entry) = self.entries.get_index_mut(self.hand)?;
+            if !std::mem::take(&mut entry.referenced) && entry.is_evictable() {
+                return Some(*id);
             }
         }
         None
