@@ -73,10 +73,11 @@ pub mod views;
 mod write_pipeline;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, hash_map::Entry},
     sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
+use pflex_common::fast_map::FastMap;
 use pflex_proto::{
     ids::{ChunkId, PgId},
     sizes_and_chunk_to_pg::{BLOCK_SIZE, CHUNK_SIZE},
@@ -130,7 +131,7 @@ use self::{
 use crate::device::{Device, LatencyMeter};
 
 /// Identifies a metadata row that a checkpoint persists.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 enum DirtyKey {
     Pg(PgId),
     Chunk(ChunkId),
@@ -140,7 +141,8 @@ enum DirtyKey {
 #[derive(Debug, Default)]
 struct DirtyIndex {
     by_position: BTreeSet<(Position, DirtyKey)>,
-    of_key: BTreeMap<DirtyKey, Position>,
+    /// Bounded by the records that the journal holds.
+    of_key: FastMap<DirtyKey, Position>,
 }
 
 impl DirtyIndex {

@@ -61,11 +61,7 @@ impl Operations {
     fn trim(&mut self, client: Client, low_water: OperationId) {
         let mark = self.low_waters.entry(client).or_default();
         *mark = low_water.max(*mark);
-        let low_water = *mark;
-        while let Some((key, _)) = self.entries.range((client, OperationId(0))..(client, low_water)).next() {
-            let key = *key;
-            self.entries.remove(&key);
-        }
+        self.entries.extract_if((client, OperationId(0))..(client, *mark), |_, _| true).for_each(drop);
     }
 
     /// Forgets the executed operations of clients for which `is_deleted` is true. Returns whether there were any.
