@@ -10,15 +10,10 @@ use super::ALIGNMENT;
 /// Returns an empty buffer with aligned room for a direct read of `length` bytes.
 pub(super) fn aligned_capacity(length: usize) -> BytesMut {
     let mut buffer = BytesMut::with_capacity(length + ALIGNMENT);
-    align(&mut buffer);
-    buffer
-}
-
-/// Moves the start of an empty buffer to the next aligned byte.
-pub(super) fn align(buffer: &mut BytesMut) {
     let padding = buffer.as_ptr().align_offset(ALIGNMENT);
     buffer.resize(padding, 0);
     buffer.advance(padding);
+    buffer
 }
 
 /// A zero-padded byte buffer of fixed capacity, aligned to 4 KiB for direct IO.
