@@ -98,6 +98,9 @@ impl SmallReads {
 
     /// Continues the reads whose rows are no longer being loaded.
     pub(super) fn on_rows(&mut self, chunks: &ChunkTable, is_loading: impl Fn(ChunkId) -> bool) {
+        if self.without_row.is_empty() {
+            return;
+        }
         let mut without_row = std::mem::take(&mut self.without_row);
         without_row.retain(|&(key, _)| {
             let Running { read, unit, row, .. } = &mut self.running[key];

@@ -65,7 +65,16 @@ impl Worker {
     }
 
     /// Passes all queued events to the PGs' replication state machines and executes the resulting actions.
+    #[inline]
     pub(crate) fn run_cores(&mut self) {
+        // Most calls find nothing to do, and should not pay for the large frame of `handle_events`.
+        if self.pgs.has_events() {
+            self.handle_events();
+        }
+    }
+
+    #[inline(never)]
+    fn handle_events(&mut self) {
         let mut effects = std::mem::take(&mut self.effects);
         loop {
             self.pgs.report_damage(&self.store);

@@ -73,8 +73,9 @@ impl HeldFrames {
     }
 
     /// Returns whether [`Self::release`] has work to do.
+    #[inline]
     pub(super) fn has_loaded(&self, store: &Store) -> bool {
-        self.heads().any(|held| !held.is_waiting(store))
+        !self.queues.is_empty() && self.heads().any(|held| !held.is_waiting(store))
     }
 
     /// Removes the next message that can be handled. `cursor` skips the connections that earlier calls found waiting.
