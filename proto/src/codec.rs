@@ -50,14 +50,15 @@ pub enum CodecError {
 /// Reads values from the front of a byte slice.
 #[derive(Debug)]
 pub struct Reader<'a> {
-    bytes: &'a [u8],
-    at: usize,
+    rest: &'a [u8],
+    /// The length of the whole input.
+    total: usize,
 }
 
 impl<'a> Reader<'a> {
     /// Creates a reader at the start of `bytes`.
     pub const fn new(bytes: &'a [u8]) -> Self {
-        Self { bytes, at: 0 }
+        Self { rest: bytes, total: bytes.len() }
     }
 
     /// The next `n` bytes.
@@ -66,19 +67,15 @@ impl<'a> Reader<'a> {
     /// [`CodecError::Truncated`].
     #[inline]
     pub fn take(&mut self, n: usize) -> Result<&'a [u8], CodecError> {
-        let left = self.bytes.len() - self.at;
-        if n > left {
-            return Err(CodecError::Truncated { at: self.at, missing: n - left });
-        }
-        let taken = &self.bytes[self.at..self.at + n];
-        self.at += n;
-        Ok(taken)
+        let left = self.rest.len();
+        self.rest.split_off(..n).ok_or_else(|| CodecError::Truncated { at: self.total - left, missing: n - left })
     }
 
     /// The next value.
     ///
     /// # Errors
     /// The decoding error of `T`.
+    #[inline(always)]
     pub fn get<T: Wire>(&mut self) -> Result<T, CodecError> {
         T::decode(self)
     }
@@ -102,7 +99,7 @@ impl<'a> Reader<'a> {
 
     /// Returns the number of input bytes that are not decoded yet.
     pub const fn remaining(&self) -> usize {
-        self.bytes.len() - self.at
+        self.rest.len()
     }
 
     /// Ends reading.
@@ -155,7 +152,7 @@ macro_rules! wire_int {
                 out.extend_from_slice(&self.to_le_bytes());
             }
 
-            #[inline]
+            #[inline(always)]
             fn decode(reader: &mut Reader<'_>) -> Result<Self, CodecError> {
                 let bytes = reader.take(size_of::<Self>())?;
                 Ok(Self::from_le_bytes(bytes.try_into().expect("take returns as many bytes as asked")))
@@ -299,10 +296,12 @@ impl Wire for String {
 macro_rules! wire_fields {
     ($name:ident { $($field:ident),* $(,)? }) => {
         impl $crate::codec::Wire for $name {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 $($crate::codec::Wire::encode(&self.$field, out);)*
             }
 
+            #[inline]
             fn decode(reader: &mut $crate::codec::Reader<'_>) -> Result<Self, $crate::codec::CodecError> {
                 $(let $field = reader.get()?;)*
                 Ok(Self { $($field),* })
