@@ -18,6 +18,8 @@
 //! A trace context links a frame to the client request that caused it. It is sent only to peers that support
 //! [`TRACES_SINCE`]. No MAC covers it, because it affects only telemetry.
 
+use pflex_checksum::short_crc32c;
+
 use crate::codec::{CodecError, Wire};
 
 /// Bytes of a data-plane frame's header.
@@ -224,7 +226,7 @@ impl FrameHeader {
             return Err(FrameError::BadMagic { found: magic });
         }
         let found = u32::from_le_bytes(four_bytes_at(bytes, 28));
-        let computed = crc32c::crc32c(&bytes[..28]);
+        let computed = short_crc32c(&bytes[..28]);
         if found != computed {
             return Err(FrameError::BadChecksum { part: "header", found, computed });
         }
@@ -263,7 +265,7 @@ impl FrameHeader {
     /// # Errors
     /// [`FrameError::BadChecksum`].
     pub fn check_body(&self, body: &[u8]) -> Result<(), FrameError> {
-        let computed = crc32c::crc32c(body);
+        let computed = short_crc32c(body);
         if computed != self.body_crc {
             return Err(FrameError::BadChecksum { part: "body", found: self.body_crc, computed });
         }
@@ -343,8 +345,8 @@ pub fn encode_traced_frame(
     let body_len = u32::try_from(out.len() - body).expect("bodies are far below 4 GiB");
     assert!(body_len <= MAX_BODY, "a body of {body_len} bytes");
     header[8..12].copy_from_slice(&body_len.to_le_bytes());
-    header[24..28].copy_from_slice(&crc32c::crc32c(&out[body..]).to_le_bytes());
-    let header_crc = crc32c::crc32c(&header[..28]);
+    header[24..28].copy_from_slice(&short_crc32c(&out[body..]).to_le_bytes());
+    let header_crc = short_crc32c(&header[..28]);
     header[28..].copy_from_slice(&header_crc.to_le_bytes());
     out[start..body].copy_from_slice(&header);
 }

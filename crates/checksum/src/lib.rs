@@ -29,10 +29,13 @@
 //! Nothing stores the kind of a checksum: a block is intact if either function gives it. Random damage thus passes once
 //! in 2^31 times.
 
+mod short_crc;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 use std::{fmt, sync::LazyLock};
+
+pub use short_crc::short_crc32c;
 
 /// The bytes in a block of a volume.
 pub const BLOCK_BYTES: usize = 4096;
