@@ -7,6 +7,12 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// By default, each block of 4 KiB has a slab of its own, which takes thousands of instructions to allocate and to free.
+#[expect(unsafe_code, reason = "jemalloc reads its options from this C string")]
+// SAFETY: jemalloc declares the symbol as a weak `const char *`, and the string ends in a zero.
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 37] = b"slab_sizes:4096-4096:16|8192-8192:16\0";
+
 fn main() -> ExitCode {
     pflex_cli::main()
 }
