@@ -26,7 +26,7 @@ const MIN_READ_SIZE: usize = 32 << 10;
 /// How far to read ahead before a large message: enough for its header and a few small messages.
 const LOOKAHEAD: usize = 16 << 10;
 
-/// Maximum spare receive buffers: one for each thread that reads at the same moment.
+/// Maximum spare receive buffers. More than one are spare after several connections have had unparsed bytes.
 const MAX_SPARE_BUFFERS: usize = 8;
 
 /// The send buffer to request for a unix socket. The kernel doubles it, after capping it at `net.core.wmem_max`.

@@ -22,6 +22,7 @@ pub mod link;
 pub mod persisted_unflushed_pgs;
 pub mod pg_routing_table;
 pub mod qos_and_stats_backend;
+mod range_index;
 pub mod retry_policy;
 pub mod split_into_chunks;
 pub mod throttle;
@@ -36,7 +37,6 @@ use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 
 use pflex_common::fast_map::FastMap;
-use pflex_common::socket_io::SpareBuffers;
 use pflex_proto::ids::{ClusterId, DeviceId, Generation, ProcessId, SdcId, VolumeId};
 
 pub use persisted_unflushed_pgs::UnflushedMarks;
@@ -121,7 +121,6 @@ pub struct Engine {
     marks: UnflushedMarks,
     links: RwLock<FastMap<DeviceId, link::Link>>,
     stalls: Arc<io_stall_reports::IoStalls>,
-    spare_buffers: Arc<Mutex<SpareBuffers>>,
     volumes: Mutex<HashMap<VolumeId, Arc<Volume>>>,
     runtime: tokio::runtime::Handle,
 }
@@ -155,7 +154,6 @@ impl Engine {
             marks,
             links: RwLock::default(),
             stalls,
-            spare_buffers: Arc::default(),
             volumes: Mutex::default(),
             runtime: tokio::runtime::Handle::current(),
         })
@@ -244,7 +242,7 @@ impl Engine {
                 self.greeting(device),
                 self.timeouts,
                 Arc::clone(&self.routes),
-                (Arc::clone(&self.generations), Arc::clone(&self.stalls), Arc::clone(&self.spare_buffers)),
+                (Arc::clone(&self.generations), Arc::clone(&self.stalls)),
             )
         };
         links.entry(device).or_insert_with(start).clone()

@@ -15,6 +15,7 @@ use std::sync::{Mutex, MutexGuard};
 use pflex_proto::ids::OperationId;
 use tokio::sync::oneshot;
 
+use super::range_index::RangeIndex;
 use crate::block::ByteRange;
 
 /// Bits of an operation id below the boot counter: allows 2^40 write parts per process start.
@@ -57,6 +58,10 @@ struct Entry {
 struct TrackerState {
     /// The volume's writes in flight, each keyed by the first operation id that was assigned to it.
     entries: BTreeMap<OperationId, Entry>,
+    /// The ranges of `entries`.
+    ranges: RangeIndex<OperationId>,
+    /// How many of `entries` wait for an earlier write.
+    waiting: usize,
     /// The first new operation id of each write that released its original ids while blocked, and has resumed.
     reissued: BTreeSet<OperationId>,
 }
@@ -79,10 +84,12 @@ pub struct Admission {
 impl WriteTracker {
     /// Registers a write of `parts` chunks: locks its range and assigns its operation ids.
     pub fn enter(&self, range: ByteRange, parts: usize, ids: &OperationIds) -> Admission {
-        let entries = &mut self.state().entries;
+        let TrackerState { entries, ranges, waiting, .. } = &mut *self.state();
         // Allocate under the lock, so that operation ids increase in the order in which writes are registered.
         let first = ids.allocate(parts);
-        let blocked = entries.values().any(|earlier| earlier.range.overlaps(range));
+        let blocked = ranges.overlapping(range).next().is_some();
+        ranges.insert(range, first);
+        *waiting += usize::from(blocked);
         let (sender, receiver) = if blocked { Some(oneshot::channel()).unzip() } else { (None, None) };
         entries.insert(first, Entry { range, wake: sender, holds_ids: !blocked });
         Admission { first, unblocked: receiver }
@@ -90,16 +97,18 @@ impl WriteTracker {
 
     /// Releases a write's range lock, and wakes the overlapping writes that no other write blocks.
     pub fn leave(&self, first: OperationId) {
-        let entries = &mut self.state().entries;
+        let TrackerState { entries, ranges, waiting, .. } = &mut *self.state();
         let Some(gone) = entries.remove(&first) else { return };
-        let waiting: Vec<_> = entries
-            .range(first..)
-            .filter(|(_, entry)| entry.wake.is_some() && entry.range.overlaps(gone.range))
-            .map(|(id, entry)| (*id, entry.range))
-            .collect();
-        for (id, range) in waiting {
-            let free = !entries.range(..id).any(|(_, earlier)| earlier.range.overlaps(range));
-            if free && let Some(turn) = entries.get_mut(&id).and_then(|entry| entry.wake.take()) {
+        ranges.remove(gone.range, first);
+        *waiting -= usize::from(gone.wake.is_some());
+        if *waiting == 0 {
+            return;
+        }
+        for id in ranges.overlapping(gone.range).filter(|id| *id > first) {
+            let entry = entries.get_mut(&id).expect("each range has its entry");
+            let is_free = |_: &mut _| ranges.overlapping(entry.range).all(|other| other >= id);
+            if let Some(turn) = entry.wake.take_if(is_free) {
+                *waiting -= 1;
                 // The blocked write may have timed out or been cancelled; it then removes its own entry.
                 let _ = turn.send(());
             }

@@ -11,10 +11,9 @@ mod state_machine;
 mod task;
 mod window;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use pflex_common::socket_io::SpareBuffers;
 use pflex_common::telemetry::trace::{ActiveSpan, Context, Kind};
 use pflex_proto::data::{
     AllocationReply, CandidatesReply, Checksums, Refusal, ReplicaReadReply, WriteKind, ZerosReply,
@@ -32,7 +31,7 @@ use super::{
 const CHANNEL_CAPACITY: usize = 1024;
 
 /// What all links of an engine share.
-pub type Shared = (Arc<Generations>, Arc<IoStalls>, Arc<Mutex<SpareBuffers>>);
+pub type Shared = (Arc<Generations>, Arc<IoStalls>);
 
 /// The identities that a client sends in `Hello`, the first frame of every connection to a device.
 #[derive(Clone, Copy, Debug)]

@@ -1,11 +1,12 @@
 //! The task that owns the connection to one device: connects on demand, moves bytes between the socket and the
 //! protocol state machine, and disconnects when idle.
 
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -36,13 +37,18 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of IO requests taken from a device's queue before its socket is polled again.
 const BATCH: usize = 256;
 
+thread_local! {
+    /// One set for each thread, so that the connections share no lock.
+    static SPARE_BUFFERS: RefCell<SpareBuffers> = RefCell::default();
+}
+
 /// Serves the requests for one device until all handles to its link are dropped.
 pub(super) async fn run(
     mut submissions: mpsc::Receiver<Submission>,
     greeting: Greeting,
     timeouts: IoTimeouts,
     routes: Arc<Routes>,
-    (generations, stalls, spare): Shared,
+    (generations, stalls): Shared,
 ) {
     let mut changes = routes.subscribe();
     loop {
@@ -84,7 +90,7 @@ pub(super) async fn run(
                     LinkState::new(greeting.device, version, Arc::clone(&generations), timeouts.request_timeout);
                 let now = Instant::now();
                 parked.into_iter().for_each(|submission| core.submit(submission, now));
-                let mut connection = Connection::new(stream, core, timeouts.idle_timeout, (&routes, &stalls, &spare));
+                let mut connection = Connection::new(stream, core, timeouts.idle_timeout, &routes, &stalls);
                 let ended = poll_fn(|context| connection.poll(context, &mut submissions)).await;
                 match ended {
                     CloseReason::Unused => return,
@@ -150,7 +156,6 @@ struct Connection<'a> {
     stream: DataStream,
     core: LinkState,
     input: BytesMut,
-    spare: &'a Mutex<SpareBuffers>,
     needed: usize,
     ticks: Interval,
     /// When a request was last taken, or was unanswered.
@@ -168,7 +173,8 @@ impl<'a> Connection<'a> {
         stream: DataStream,
         core: LinkState,
         idle_timeout: Duration,
-        (routes, stalls, spare): (&'a Routes, &'a IoStalls, &'a Mutex<SpareBuffers>),
+        routes: &'a Routes,
+        stalls: &'a IoStalls,
     ) -> Self {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -178,7 +184,6 @@ impl<'a> Connection<'a> {
             stream,
             core,
             input: BytesMut::new(),
-            spare,
             needed: HEADER_SIZE,
             ticks,
             used_at: Instant::now(),
@@ -193,14 +198,11 @@ impl<'a> Connection<'a> {
     /// Reads, takes a batch of requests from the channel and writes all output together. Repeats while the socket or
     /// the channel may have more.
     fn poll(&mut self, context: &mut Context<'_>, submissions: &mut mpsc::Receiver<Submission>) -> Poll<CloseReason> {
-        self.spare().lend(&mut self.input);
+        // An application may call the library while its thread ends, when the spare buffers are gone.
+        let _ = SPARE_BUFFERS.try_with(|spare| spare.borrow_mut().lend(&mut self.input));
         let outcome = self.poll_inner(context, submissions);
-        self.spare().take_back(&mut self.input);
+        let _ = SPARE_BUFFERS.try_with(|spare| spare.borrow_mut().take_back(&mut self.input));
         outcome.unwrap_or_else(Poll::Ready)
-    }
-
-    fn spare(&self) -> MutexGuard<'a, SpareBuffers> {
-        self.spare.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn poll_inner(
