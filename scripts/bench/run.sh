@@ -29,6 +29,9 @@ case $name in
   cores) # scaling over 1, 2 and 4 data threads; FLOOR=1 adds a minimal program in three designs
     make setup build
     add_floor ;;
+  instructions) # instructions for a request in servers, client, library and attach service; PFLEX=BINARY counts another build
+    install instructions
+    if [ -n "${BUILD:-}" ]; then make fio-engine; else scripts/build/fio-engine.sh "$(dirname "$PFLEX")"; fi ;;
   rebuild) ;& # rebuild after a permanent server failure, under load, for each rebuild policy
   snapshots) ;& # cost of snapshots and clones; ARGS="--ceph-pool rbd" compares with a running Ceph
   fair) ;& # fairness among 64 busy volumes on one client: minimum and maximum IOPS

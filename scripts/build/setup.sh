@@ -7,12 +7,14 @@
 #   check-python      Python with venv, for ruff and mypy
 #   deb, deploy, fio  for `make deb`, `make test-deploy` and `make fio-engine`
 #   erasure           ISA-L, which `make bench-erasure` compares against
+#   profdata          llvm-profdata for `PGO=1`, if rustup cannot install it
 #   chaos             the tools of the faults that need root, libfaketime, and the S3 server seaweedfs
 #   containers        the image builder, Docker and Compose of `make test-containers`
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   peers             the systems that `make bench-mdm` compares against
 #   floor             liburing, for `make bench FLOOR=1`
+#   instructions      valgrind, for `make bench NAME=instructions`
 #   telemetry         the package clients with which `make test-telemetry` fetches its tools
 #   postgres          the database of `make acceptance ARGS=postgres`, `make test-attach` and `make test-witnesses`
 #   libvirt           the XML validator of `make test-libvirt`
@@ -107,6 +109,8 @@ if { $wants_s3 || [ "${1:-all}" = all ]; } && ! has micromamba; then
   tool zstd zstd
 fi
 if [ "${1:-all}" = floor ] && [ ! -e /usr/include/liburing.h ]; then missing+=(liburing-dev); fi
+if [ "${1:-all}" = profdata ]; then tool llvm-profdata-19 llvm-19; fi
+if [ "${1:-all}" = instructions ]; then tool valgrind valgrind; fi
 if [ "${1:-all}" = peers ]; then
   tool etcd etcd-server
   tool etcdctl etcd-client
