@@ -4,6 +4,7 @@
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
+. "$(dirname "$0")/../lib/attached.sh"
 . "$(dirname "$0")/../lib/library.sh"
 
 # job RW BLOCK-SIZE DEPTH FIO-ARGUMENTS...: as a thread, because a forked job exits without writing the library's profile.
@@ -27,6 +28,34 @@ nbd_jobs() {
   block_jobs "$1" --ioengine=nbd --uri="$(nbd_uri "$2")"
 }
 
+is_sealed() { "$pflex" pool show default -o json | jq -e '.unsealed_bytes * 50 < .coded_bytes'; }
+
+# In a subshell, whose end removes its cluster.
+train_coded_pool() (
+  export PFLEX_SEAL_AGE_MS=0
+  cluster_start pgo-coded 22000 --erasure 2+1
+  volume_ready coded 256MiB || die "the volume coded cannot be opened"
+  local target=(--ioengine=nbd "--uri=$(nbd_uri coded)")
+  job write 1m 4 "${target[@]}"
+  wait_for 120 "the pool to seal its data" is_sealed
+  job read 1m 4 "${target[@]}"
+  job randread 4k 32 --time_based --runtime=2 "${target[@]}"
+  block_jobs 1 "${target[@]}"
+)
+
+detach_and_end() { attached_end; cluster_end "$1"; }
+
+train_attached_device() {
+  local service
+  volume_ready attached 256MiB || die "the volume attached cannot be opened"
+  attached_start attached || { say "pgo: attached devices are not trained, and may be slower than in the usual build"; return; }
+  service=$(cat "$PFLEX_ATTACH_ROOT/run/pid")
+  block_jobs 2 --ioengine=libaio --direct=1 --allow_file_create=0 "--filename=${attached_device//:/\\:}"
+  attached_end
+  wait_for 30 "the attach service to exit" sh -c "! grep -q . /proc/$service/cmdline"
+}
+
+train_coded_pool
 "$root/scripts/bench/bench-rebuild.sh" --size 256MiB --before 2 unlimited
 "$root/scripts/bench/bench-nvme.sh" --seconds 1 --rounds 3 --no-kill
 
@@ -38,6 +67,7 @@ else
   say "pgo: cannot create a network namespace, so TLS is not trained and may be slower than in the usual build"
 fi
 
+cluster_exit=detach_and_end
 cluster_start pgo 22000
 key=$(realpath "$cluster_dir")/volumes.key
 (umask 077 && openssl rand -hex 32 >"$key")
@@ -53,6 +83,8 @@ nbd_jobs 1 encrypted --key-file "$key"
 for rw in randrw randtrim; do
   job $rw 4k 8 --bsrange=512-256k --fsync=32 --time_based --runtime=2 --ioengine=nbd --uri="$(nbd_uri plain)"
 done
+
+train_attached_device
 
 arguments=$(library_volume direct 256MiB)
 mapfile -t library <<<"$arguments"

@@ -8,15 +8,19 @@ cd "$root"
 training=$(realpath -m "$target_dir/pgo-training")
 instrumented=$training/pgo counts=$training/counts profile=$training/pflex.profdata
 
-# The profile format is specific to the compiler's LLVM version.
+# The compiler's own tool always fits its profile format. That of LLVM 19 does too, until the format changes.
 profdata=$(dirname "$(rustc --print target-libdir)")/bin/llvm-profdata
-[ -x "$profdata" ] || rustup component add llvm-tools || die "$profdata is missing, and rustup cannot install llvm-tools"
+if [ ! -x "$profdata" ] && ! has llvm-profdata-19 && ! rustup component add llvm-tools; then
+  scripts/build/setup.sh profdata
+fi
+[ -x "$profdata" ] || profdata=llvm-profdata-19
 
 # build RUSTC-FLAG [CARGO-ARGUMENTS...]: profile data is keyed by symbol names, which depend on the cargo profile and on
 # the features of all dependencies, so both builds select the same packages.
 build() {
   local flags; read -ra flags <<<"${RUSTFLAGS:-}"
-  flags+=("$1")
+  # rustc keeps the unused sections of an instrumented build, and those of RocksDB need sources that we omit.
+  flags+=("$1" "-Clink-arg=-Wl,--gc-sections")
   # The encoded form allows spaces in a path.
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") \
     cargo build --locked --profile pgo --package pflex --package pflex-client --package pflex-bench "${@:2}"
@@ -43,7 +47,7 @@ if ! is_trained; then
   "$profdata" merge --output "$profile.new" "$counts"
   # A component without profile data would be slower than in the regular build.
   ran=$("$profdata" show --all-functions --value-cutoff=1000 "$profile.new")
-  for part in pflex_sds pflex_sdc3nbd pflex_sdc4nvme openraft pflex_submit; do
+  for part in pflex_sds pflex_sdc3nbd pflex_sdc4nvme pflex_erasure openraft pflex_submit; do
     grep -q "$part" <<<"$ran" || die "the training produced no profile data for $part"
   done
   # Cargo does not rebuild dependencies when the profile changes but keeps its name.

@@ -89,6 +89,7 @@ LABS = (
     Lab("stalls", ("test-stalls",)),
     Lab("chaos-variants", ("chaos-variants",), DEVICES),
     Lab("racks", ("test-racks",), (*HOSTS, LOOP)),
+    Lab("pgo", ("test-fio", "test-witnesses", "PGO=1"), DEVICES, ("PREVIOUS",)),
     Lab("outage", ("test-outage",), DEVICES),
     Lab("errands", ("errands",), HOSTS),
     Lab("fuzz", ("fuzz",)),
