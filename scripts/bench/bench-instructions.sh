@@ -22,6 +22,7 @@ callgrind=$root/scripts/bench/callgrind.py
 save=now baseline='' functions=0 jobs=read-1,read-32,write-1,write-32,write-256
 read_options 'save baseline functions jobs' "$@"
 allow_words "$all_parts"
+parts=${words[*]:-$all_parts}
 jobs=${jobs//,/ }
 for job in $jobs; do [ -n "${requests_of[$job]:-}" ] || die "unknown job $job (see --help)"; done
 [[ $save =~ ^[[:alnum:]][[:alnum:]._-]*$ && $save != "$baseline" ]] || die "--save takes a plain name, other than the baseline's"
@@ -133,7 +134,7 @@ count_attach() {
 cluster_exit=finish
 cluster_start instructions 22000 --mdm 1 --sds 2 --device-size 1GiB
 export PFLEX_MDM=${PFLEX_MDM%%,*}
-if among library "${words[*]:-$all_parts}"; then
+if among library "$parts"; then
   library=$(library_volume bench 256MiB)
   "$pflex" volume map bench sdc1 --wait >/dev/null
 else
@@ -146,7 +147,7 @@ fio=(fio)
 nbd=(--ioengine=nbd "--uri=$(nbd_uri bench)")
 fio --name=fill --rw=write --bs=1m --iodepth=4 --size=256m "${nbd[@]}" >/dev/null
 
-for part in ${words[*]:-$all_parts}; do
+for part in $parts; do
   say "instructions: $part"
   cluster_up
   case $part in
