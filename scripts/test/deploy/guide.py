@@ -47,12 +47,12 @@ def test(lab):
         node3.power_off()
         node1.wait("pflex status | grep 'down: node3'")
         load.goes_on()
-        guide.follow("Replacing a lost host", [node1, node2, node4])
+        guide.follow("Replacing a lost node", [node1, node2, node4])
         node2.power_off()
         node2.number = 12
         lab.publish_names()
         node2.boot()
-        guide.follow("Renumbering one host", [node1, node2, node4])
+        guide.follow("Renumbering one node", [node1, node2, node4])
         guide.follow("Making a backup", [node1, node2, node4])
         # These writes are newer than the backup, and must be there after the restore.
         load.goes_on()
