@@ -52,7 +52,7 @@ def refuse_get_auxv() -> None:
 
 def run(profile: str, command: list[str]) -> None:
     refuse_get_auxv()
-    options = ["--tool=callgrind", "--fair-sched=yes", "--sim-hints=fuse-compatible", f"--callgrind-out-file={profile}"]
+    options = ["--tool=callgrind", "--fair-sched=yes", f"--callgrind-out-file={profile}"]
     os.execvp("valgrind", ["valgrind", *options, *command])
 
 
