@@ -15,6 +15,7 @@ from kubernetes.lab import OUTSIDE_ADDRESS, TIMEOUT_SECONDS, until
 from kubernetes.release import SMALL, Release
 from kubernetes.workload import CLAIM, Pod, claim
 
+PAGE = ROOT / "docs/guides/kubernetes-backups.md"
 NAME = "spread"
 ENDPOINT = f"http://{OUTSIDE_ADDRESS}:9000"
 # What a reader of the manual would fill in.
@@ -43,7 +44,7 @@ def installed(main: Release) -> Release:
 
 def manual(heading: str) -> list[str]:
     """Returns the shell blocks of a section."""
-    section = (ROOT / "docs/guides/kubernetes.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    section = PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
     for old, new in SUBSTITUTIONS.items():
         section = section.replace(old, new)
     return re.findall(r"```sh\n(.*?)```", section, re.DOTALL)
