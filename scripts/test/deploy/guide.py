@@ -1,14 +1,16 @@
-"""Runs every `sh` block of docs/guides/several-hosts.md as it stands, on node1. This file only plays the world around the operator: it
+"""Runs every `sh` block of the guides in PAGES as it stands, on node1. This file only plays the world around the operator: it
 provides the hosts, breaks them, and checks after each section that the cluster is whole and the application's data is right."""
 import re
 
 from lab import ROOT, Host, eventually, run, say
 from load import Load
 
+PAGES = ("docs/guides/several-hosts.md", "docs/guides/host-changes.md")
+
 
 class Guide:
     def __init__(self, host):
-        sections = re.split(r"^## ", (ROOT / "docs/guides/several-hosts.md").read_text(), flags=re.M)
+        sections = re.split(r"^## ", "".join((ROOT / page).read_text() for page in PAGES), flags=re.M)
         blocks = {section.split("\n")[0]: re.findall(r"^```sh\n(.*?)^```", section, re.M | re.S) for section in sections}
         self.host, self.left = host, {title: found for title, found in blocks.items() if found}
 
