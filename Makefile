@@ -142,7 +142,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-mutants test-outage test-racks test-release test-witnesses
+.PHONY: test-links test-manual test-mutants test-outage test-racks test-release test-witnesses
 
 test: setup rocksdb ## run the linters and all tests
 	@scripts/test/test.sh $(ARGS)
@@ -211,6 +211,9 @@ test-racks: $(BUILD_UNLESS_GIVEN) ## nine hosts in three racks on two switches g
 test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and the CSI driver on two Kubernetes nodes (root); SIDECARS=DIRECTORY
 	@scripts/build/setup.sh kubernetes
 	@scripts/labs/test-kubernetes.py $(ARGS)
+
+test-manual: setup $(BUILD_UNLESS_GIVEN) ## run the commands of the guides on local clusters; ARGS=PAGE runs one page
+	@scripts/test/manual.py $(ARGS)
 
 test-libvirt: ## validate the XML in docs/guides/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt

@@ -1,9 +1,8 @@
-//! Runs the `console` blocks of the README and the tutorial, and compares their output with the page, apart from
-//! numbers.
+//! Runs the `console` blocks of the README and the tutorial with `scripts/test/manual.py`.
 //!
-//! Docker and its containers are stand-ins. `make chaos` is only resolved: `tests/faults/chaos.rs` runs that nemesis.
+//! Docker and its containers are stand-ins.
 
-use std::process::{Command, Output};
+use std::{path::Path, process::Command};
 
 use pflex_testing::Ports;
 
@@ -12,76 +11,62 @@ use crate::kit::{
     io::eventually,
 };
 
-const README: &str = include_str!("../../README.md");
-const TUTORIAL: &str = include_str!("../../docs/tutorial.md");
-const PRELUDE: &str = r#"
-exec 2>&1
-pflex() { if [ "$1" = up ]; then "$BINARY" "$@" --port-offset "$OFFSET" --device-size 4GiB; else "$BINARY" "$@"; fi; }
-qemu-io() { command qemu-io "${@/:8005/:$((8005 + OFFSET))}"; }
-make() { command make --dry-run "$@"; }
-"#;
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 #[test]
 fn the_commands_of_the_readme_work_as_shown() {
-    let (_shell, store) = follow(README);
-    eventually("the leader's metrics arrive over OTLP", || store.has("pflex.cluster.finding.count").then_some(()));
+    let session = Session::follow(&Path::new(ROOT).join("README.md"));
+    assert!(session.has_passed, "{}", session.printed);
+    let has_metrics = || session.store.has("pflex.cluster.finding.count").then_some(());
+    eventually("the leader's metrics arrive over OTLP", has_metrics);
 }
 
 #[test]
 fn the_commands_of_the_tutorial_work_as_shown() {
-    follow(TUTORIAL);
+    let session = Session::follow(&Path::new(ROOT).join("docs/tutorial.md"));
+    assert!(session.has_passed, "{}", session.printed);
 }
 
-/// Runs a page's commands, and returns the store of their Grafana too. Dropping the shell removes their cluster.
-fn follow(page: &str) -> (Shell, Receiver) {
-    let shell = Shell { home: tempfile::tempdir().expect("a temporary directory"), ports: Ports::for_cluster() };
-    Engine::install(shell.home.path(), "docker");
-    let store = Receiver::listen(&[3000, 8428].map(|port| port + shell.ports.base()));
-    let blocks = page.split("```console").skip(1).filter_map(|rest| rest.split("```").next());
-    let mut exports = String::new();
-    for step in blocks.flat_map(|block| block.split("\n$ ").skip(1)) {
-        let (command, shown) = step.split_once('\n').unwrap_or((step, ""));
-        if command.starts_with("export ") {
-            exports += &format!("{command}\n");
-        }
-        eventually(command, || {
-            let output = shell.run(&format!("{exports}{command}"));
-            let printed = String::from_utf8_lossy(&output.stdout);
-            assert!(output.status.success(), "{command}: {printed}");
-            let missing =
-                shown.lines().find(|line| *line != "..." && !printed.lines().any(|it| shape(it) == shape(line)));
-            // Only the views may take a moment to get there.
-            assert!(missing.is_none() || ["pflex status", "pflex mdm list"].contains(&command), "{command}: {printed}");
-            missing.inspect(|line| println!("{line:?} is not in:\n{printed}")).is_none().then_some(())
-        });
+#[test]
+fn a_page_with_a_wrong_line_or_a_failing_command_does_not_pass() {
+    for (step, message) in [("$ echo one\nother", "did not print 'other'"), ("$ false", "exited with 1")] {
+        let page = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&page, format!("```console\n$ pflex up --help\n{step}\n```\n")).unwrap();
+        let session = Session::follow(page.path());
+        assert!(!session.has_passed && session.printed.contains(message), "{}", session.printed);
     }
-    (shell, store)
 }
 
-/// Returns a line's words without their digits.
-fn shape(line: &str) -> Vec<String> {
-    line.split_whitespace().map(|word| word.replace(|c: char| c.is_ascii_digit(), "")).collect()
-}
-
-struct Shell {
+/// What a page's commands have left. Dropping it removes their cluster.
+struct Session {
     home: tempfile::TempDir,
-    ports: Ports,
+    /// The store of the page's Grafana.
+    store: Receiver,
+    has_passed: bool,
+    printed: String,
+    _ports: Ports,
 }
 
-impl Shell {
-    fn run(&self, command: &str) -> Output {
-        let mut bash = Command::new("bash");
-        bash.arg("-c").arg(format!("{PRELUDE}{command}")).current_dir(env!("CARGO_MANIFEST_DIR")).env_clear();
-        bash.env("PATH", format!("{}/bin:/usr/local/bin:/usr/bin:/bin", self.home.path().display()))
-            .env("HOME", self.home.path());
-        bash.env("PFLEX_ATTACH_ROOT", self.home.path().join("attach"));
-        bash.env("BINARY", env!("CARGO_BIN_EXE_pflex")).env("OFFSET", self.ports.base().to_string());
-        bash.output().expect("bash runs")
+impl Session {
+    fn follow(page: &Path) -> Self {
+        let home = tempfile::tempdir().expect("a temporary directory");
+        let ports = Ports::for_cluster();
+        Engine::install(home.path(), "docker");
+        let store = Receiver::listen(&[3000, 8428].map(|port| port + ports.base()));
+        let mut script = Command::new(Path::new(ROOT).join("scripts/test/manual.py"));
+        script.env("PFLEX", env!("CARGO_BIN_EXE_pflex")).arg(page).arg("--home").arg(home.path());
+        let output = script.args(["--port-offset", &ports.base().to_string()]).output().expect("the script runs");
+        let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        Self { home, store, has_passed: output.status.success(), printed, _ports: ports }
     }
 }
 
-impl Drop for Shell {
+impl Drop for Session {
     fn drop(&mut self) {
-        self.run("pflex down --wipe --yes --timeout 1ms");
+        let home = self.home.path();
+        let mut down = Command::new(env!("CARGO_BIN_EXE_pflex"));
+        down.args(["down", "--wipe", "--yes", "--timeout", "1ms"]).env_clear().env("HOME", home);
+        down.env("PATH", format!("{}/bin:/usr/bin:/bin", home.display())).env("PFLEX_ATTACH_ROOT", home.join("attach"));
+        down.output().expect("pflex runs");
     }
 }

@@ -57,6 +57,7 @@ DEVICES = (*HOSTS, FUSE, LOOP)
 LABS = (
     Lab("lint", ("test-lint",)),
     Lab("libvirt", ("test-libvirt",)),
+    Lab("manual", ("test-manual",)),
     Lab("fio", ("test-fio",)),
     Lab("powerflex", ("test-powerflex",)),
     Lab("openapi", ("test-openapi",), (USER_NAMESPACES,)),
