@@ -1,6 +1,15 @@
 //! Tests of the ring on real files. They are skipped with a message if the kernel refuses `io_uring`.
 
-use std::{fs::File, future::poll_fn, io::Write as _, os::fd::OwnedFd, pin::pin, task::Waker, thread, time::Duration};
+use std::{
+    fs::File,
+    future::poll_fn,
+    io::Write as _,
+    os::{fd::OwnedFd, unix::fs::FileExt as _},
+    pin::pin,
+    task::{Poll, Waker},
+    thread,
+    time::Duration,
+};
 
 use bytes::BytesMut;
 use tempfile::TempDir;
@@ -113,6 +122,55 @@ async fn a_first_read_leaves_nothing_in_the_page_cache_and_a_second_one_is_cache
         assert_eq!(cached_bytes(&config.path) > 0, is_repeated);
     }
     assert!(device.try_read(offset, &mut [0; ALIGNMENT]));
+}
+
+/// A reused buffer is not cleared, so a read that the page cache serves in part must not count as a hit.
+#[tokio::test(flavor = "local")]
+async fn a_partly_cached_read_has_nothing_of_its_buffers_last_read() {
+    const BLOCKS: usize = 4;
+    const LENGTH: usize = BLOCKS * ALIGNMENT;
+    if kernel_refuses() {
+        return;
+    }
+    let (directory, config, threads) = files();
+    let is_missing = !threads.is_direct() || rustix::fs::statfs(directory.path()).unwrap().f_type == libc::TMPFS_MAGIC;
+    if pflex_testing::skip_if(is_missing, "TMPDIR is not on a disk with direct IO") {
+        return;
+    }
+    let content: Vec<u8> = (0..=u8::MAX).flat_map(|block| [block; ALIGNMENT]).collect();
+    run(&*threads, Op::Write { offset: FRONT, data: vec![content.clone().into()] }).unwrap();
+    let file = File::open(&config.path).unwrap();
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).unwrap();
+    let device = UringDevice::new(threads).unwrap();
+    for cached_blocks in 0..1 << BLOCKS {
+        let at = cached_blocks * 2 * LENGTH;
+        let offset = FRONT + at as u64;
+        // Fills the buffer with other blocks.
+        drop(read_tagged(&device, offset + LENGTH as u64, LENGTH).await);
+        file.sync_all().unwrap();
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        for block in (0..BLOCKS).filter(|block| cached_blocks >> block & 1 == 1) {
+            file.read_exact_at(&mut [0; ALIGNMENT], (at + block * ALIGNMENT) as u64).unwrap();
+        }
+        // A read that repeats a recent one tries the cache.
+        device.state().admissions[ReadKind::Data as usize].record(offset, LENGTH, false);
+        assert!(read_tagged(&device, offset, LENGTH).await == content[at..][..LENGTH], "blocks {cached_blocks:04b}");
+    }
+}
+
+async fn read_tagged(device: &UringDevice, offset: u64, length: usize) -> bytes::Bytes {
+    match device.start_read(offset, length, ReadTag::new(ReadKind::Data, 0)) {
+        Started::Cached(data) => data,
+        Started::Refused => panic!("the ring takes a small read"),
+        Started::Queued => {
+            let finished = poll_fn(|context| {
+                let mut finished = Vec::new();
+                device.poll_ring(context, &mut finished);
+                finished.pop().map_or(Poll::Pending, Poll::Ready)
+            });
+            finished.await.1.unwrap().unwrap()
+        }
+    }
 }
 
 #[tokio::test(flavor = "local")]
