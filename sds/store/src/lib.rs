@@ -41,6 +41,7 @@ mod allocator_io;
 mod block_bitmap;
 mod chunk;
 mod chunk_table;
+mod client_operations;
 pub mod device;
 mod direct_write;
 mod discards;

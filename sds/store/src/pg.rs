@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use pflex_proto::{
     codec::{CodecError, Reader, Wire},
-    ids::{ChunkId, Epoch, OperationId, PgId, Sequence, Version, VolatilityId},
+    ids::{ChunkId, Epoch, PgId, Sequence, Version, VolatilityId},
 };
 
 use super::{
+    client_operations::{ClientOperations, Executed},
     erasure::shard_stack::is_shard_stack,
     journal::record::{Kind, MAX_OPERATIONS, Record},
     types::{ChunkEntry, ChunkState, Client, Lane, Operation, OperationSnapshot, Ticket},
@@ -20,8 +21,8 @@ use super::{
 /// mark), the commit watermark and the highest version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Operations {
-    entries: BTreeMap<(Client, OperationId), (Version, ChunkId)>,
-    low_waters: BTreeMap<Client, OperationId>,
+    /// None of them is empty.
+    clients: BTreeMap<Client, ClientOperations>,
     watermark: Sequence,
     volatility: VolatilityId,
     highest: Version,
@@ -32,10 +33,9 @@ impl Operations {
     /// table.
     pub(super) fn apply(&mut self, record: &Record) {
         match record.kind {
-            Kind::Fix | Kind::Remove => self.entries.retain(|_, (_, chunk)| *chunk != record.chunk),
+            Kind::Fix | Kind::Remove => self.retain(|executed| executed.chunk != record.chunk),
             Kind::ReplaceOperations => {
-                self.entries.clear();
-                self.low_waters.clear();
+                self.clients.clear();
                 self.watermark = record.watermark;
                 self.volatility = record.volatility;
                 self.highest = highest(self.highest, record.version);
@@ -43,11 +43,11 @@ impl Operations {
             Kind::Write | Kind::Blocks | Kind::MarkUnsynced | Kind::SetVersion | Kind::Replace | Kind::DropPg => {}
         }
         for operation in &record.operations.entries {
-            self.entries.insert((operation.client, operation.id), (operation.version, operation.chunk));
+            self.insert(operation);
             self.highest = highest(self.highest, operation.version);
         }
         for (client, low_water) in &record.operations.low_waters {
-            self.trim(*client, *low_water);
+            self.clients.entry(*client).or_default().trim(*low_water);
         }
         if record.kind.is_chunk_change() {
             self.highest = highest(self.highest, record.version);
@@ -57,26 +57,29 @@ impl Operations {
         }
     }
 
-    /// Raises a client's low-water mark and drops its operations below the mark, which it will never resend.
-    fn trim(&mut self, client: Client, low_water: OperationId) {
-        let mark = self.low_waters.entry(client).or_default();
-        *mark = low_water.max(*mark);
-        self.entries.extract_if((client, OperationId(0))..(client, *mark), |_, _| true).for_each(drop);
+    fn insert(&mut self, &Operation { client, id, version, chunk }: &Operation) {
+        self.clients.entry(client).or_default().insert(Executed { id, version, chunk });
+    }
+
+    fn retain(&mut self, keeps: impl Fn(&Executed) -> bool) {
+        self.clients.retain(|_, operations| {
+            operations.retain(&keeps);
+            !operations.is_empty()
+        });
     }
 
     /// Forgets the executed operations of clients for which `is_deleted` is true. Returns whether there were any.
     pub(super) fn forget(&mut self, is_deleted: &impl Fn(Client) -> bool) -> bool {
-        let before = self.entries.len() + self.low_waters.len();
-        self.entries.retain(|(client, _), _| !is_deleted(*client));
-        self.low_waters.retain(|client, _| !is_deleted(*client));
-        self.entries.len() + self.low_waters.len() < before
+        let before = self.clients.len();
+        self.clients.retain(|client, _| !is_deleted(*client));
+        self.clients.len() < before
     }
 
     /// Keeps what a child PG inherits: the operations on its own chunks, and all that are committed. One of those may
     /// name the chunk from which its volume has moved (layer rule L17).
     pub(super) fn retain_inherited(&mut self, is_own: impl Fn(ChunkId) -> bool) {
         let watermark = self.watermark;
-        self.entries.retain(|_, (version, chunk)| version.sequence <= watermark || is_own(*chunk));
+        self.retain(|executed| executed.version.sequence <= watermark || is_own(executed.chunk));
     }
 
     pub(super) fn of_chunk(&self, id: ChunkId) -> Vec<Operation> {
@@ -92,8 +95,9 @@ impl Operations {
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn find(&self, client: Client, id: OperationId) -> Option<(Version, ChunkId)> {
-        self.entries.get(&(client, id)).copied()
+    pub(super) fn find(&self, client: Client, id: pflex_proto::ids::OperationId) -> Option<(Version, ChunkId)> {
+        let executed = self.clients.get(&client)?.iter().find(|executed| executed.id == id)?;
+        Some((executed.version, executed.chunk))
     }
 
     pub(super) const fn watermark(&self) -> (Sequence, VolatilityId) {
@@ -105,13 +109,15 @@ impl Operations {
     }
 
     fn operations(&self) -> impl Iterator<Item = Operation> {
-        self.entries.iter().map(|(&(client, id), &(version, chunk))| Operation { client, id, version, chunk })
+        self.clients.iter().flat_map(|(&client, operations)| {
+            operations.iter().map(move |&Executed { id, version, chunk }| Operation { client, id, version, chunk })
+        })
     }
 
     pub(super) fn snapshot(&self) -> OperationSnapshot {
         OperationSnapshot {
             entries: self.operations().collect(),
-            low_waters: self.low_waters.iter().map(|(client, id)| (*client, *id)).collect(),
+            low_waters: self.clients.iter().filter_map(|(client, known)| Some((*client, known.low_water?))).collect(),
         }
     }
 
@@ -146,10 +152,11 @@ impl Operations {
         let highest = reader.get()?;
         let mut table = Self { watermark, volatility, highest, ..Self::default() };
         for operation in reader.list::<Operation>(MAX_OPERATIONS)? {
-            table.entries.insert((operation.client, operation.id), (operation.version, operation.chunk));
+            table.insert(&operation);
         }
         for _ in 0..reader.get::<u32>()? {
-            table.low_waters.insert(reader.get()?, reader.get()?);
+            let client = reader.get()?;
+            table.clients.entry(client).or_default().low_water = Some(reader.get()?);
         }
         reader.finish()?;
         Ok((record, table))
