@@ -74,7 +74,7 @@ pub mod views;
 mod write_pipeline;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, hash_map::Entry},
+    collections::{BTreeSet, hash_map::Entry},
     sync::{Arc, OnceLock, atomic::AtomicBool},
 };
 
@@ -186,7 +186,8 @@ pub struct Store {
     pager: Pager,
     saved_index: SavedIndex,
     budget: MemoryBudget,
-    pgs: BTreeMap<PgId, Pg>,
+    /// Bounded by the PGs of the MDM's maps.
+    pgs: FastMap<PgId, Pg>,
     splits: PoolSplits,
     space: UnitAllocator,
     packed: layers::slot_allocator::SlotAllocator,

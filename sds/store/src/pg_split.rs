@@ -10,7 +10,7 @@
 //! PG, whichever PG they name. A shard PG splits like its PG.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     task::{Context, Poll},
 };
 
@@ -167,13 +167,9 @@ impl Store {
         self.splits.get(pool).map(|split| split.into)
     }
 
-    /// Iterates over the PGs that have any state in this store. A shard PG counts as its PG.
+    /// Iterates in order over the PGs that have any state in this store. A shard PG counts as its PG.
     pub fn pg_ids(&self) -> impl Iterator<Item = PgId> {
-        self.pgs
-            .keys()
-            .filter(|pg| owner_pg(**pg) == **pg || !self.pgs.contains_key(&owner_pg(**pg)))
-            .copied()
-            .map(owner_pg)
+        self.pgs.keys().copied().map(owner_pg).collect::<BTreeSet<_>>().into_iter()
     }
 
     /// Sets whether a PG split is pending. While it is, a checkpoint starts only if a change waits for journal space.
@@ -258,7 +254,8 @@ impl Store {
     /// equal. A child PG that already exists keeps its own table and only gains the chunks.
     fn split_tables(&self, into: PoolPgCount, from: u32) -> BTreeMap<PgId, pg::Operations> {
         let mut tables = BTreeMap::new();
-        for (id, entry) in self.pgs.iter().filter(|(id, _)| id.pool == into.pool) {
+        let of_pool: BTreeMap<_, _> = self.pgs.iter().filter(|(id, _)| id.pool == into.pool).collect();
+        for (id, entry) in of_pool {
             let children = into.children(*id, from).filter(|child| !self.pgs.contains_key(child));
             for child in children.chain([*id]) {
                 let mut table = entry.durable.clone();

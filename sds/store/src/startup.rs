@@ -9,7 +9,7 @@
 //! data.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
     sync::{Arc, OnceLock, atomic::AtomicBool},
 };
@@ -376,7 +376,7 @@ impl Store {
         let Recovered { next_record, groups, progress, damage, .. } = recovered;
         let (sender, events) = Self::events();
         let (device, meter) = TimedDevice::new(Arc::clone(&databases.device));
-        let pgs: BTreeMap<_, _> = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
+        let pgs = pgs.into_iter().map(|(id, (record, table))| (id, Pg::new(record, table))).collect();
         let mut store = Self {
             device,
             meter,
