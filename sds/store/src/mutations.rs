@@ -481,15 +481,18 @@ impl Store {
     /// Allocates a unit (1 MiB extent) for a chunk that gets its first data, or records that the chunk releases its
     /// unit (safety rule S4).
     fn claim_unit(&mut self, record: &mut Record) -> Result<(), ApplyError> {
-        let claimed = self.chunks.cache.get(&record.chunk).is_some_and(|entry| entry.claimed);
-        if record.has_data() && (!claimed || record.empties_chunk()) {
+        let entry = self.chunks.cache.get_mut(&record.chunk);
+        if record.has_data() && (entry.as_ref().is_none_or(|entry| !entry.claimed) || record.empties_chunk()) {
             let taken = self.space.allocate(record.pg, record.chunk);
             record.unit = Some(taken.ok_or(ApplyError::NoSpace { device: self.superblock.uuid })?);
         }
-        if self.chunks.cache.get(&record.chunk).is_none() {
-            self.chunks.cache.insert(record.chunk, Chunk::new(record.pg, Stable::default()), true);
-        }
-        let entry = self.chunks.cache.get_mut(&record.chunk).expect("the chunk was cached just now");
+        let entry = match entry {
+            Some(entry) => entry,
+            None => {
+                self.chunks.cache.insert(record.chunk, Chunk::new(record.pg, Stable::default()), true);
+                self.chunks.cache.get_mut(&record.chunk).expect("the chunk was cached just now")
+            }
+        };
         entry.pg = record.pg;
         if record.empties_chunk() || record.merges_base_layer() {
             entry.claimed = false;
