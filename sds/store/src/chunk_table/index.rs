@@ -86,9 +86,14 @@ impl Leaf {
         Ok(leaf)
     }
 
-    fn set(&mut self, at: usize, summary: ChunkSummary) {
+    /// Replaces `old`, the summary at that position. An overwrite changes only one of its fields.
+    fn set(&mut self, at: usize, old: ChunkSummary, summary: ChunkSummary) {
         let len = self.len;
-        self.columns.iter_mut().zip(summary.to_fields()).for_each(|(column, value)| column.set(at, value, len));
+        for ((column, value), old) in self.columns.iter_mut().zip(summary.to_fields()).zip(old.to_fields()) {
+            if value != old {
+                column.set(at, value, len);
+            }
+        }
         if let Some(columns) = self.columns_for(summary.stripes) {
             columns.iter_mut().zip(summary.stripes.to_fields()).for_each(|(column, value)| column.set(at, value, len));
         }
@@ -250,24 +255,26 @@ impl SummaryIndex {
         };
         self.bytes -= leaf.bytes();
         self.len -= leaf.len;
-        let found = leaf.search(summary.id);
-        self.layers -= found.map_or(0, |at| leaf.columns[LAYERS_FIELD].get(at));
+        let found = leaf.search(summary.id).map(|at| (at, leaf.get(at)));
+        if let Ok((_, old)) = &found {
+            self.layers -= u64::from(old.upper_layers);
+            self.layer_blocks -= u64::from(old.upper_blocks);
+            self.extents -= u64::from(old.extents);
+            self.stripe_bytes -= old.stripes.row_bytes();
+        }
         self.layers += u64::from(summary.upper_layers);
-        self.layer_blocks -= found.map_or(0, |at| leaf.columns[LAYER_BLOCKS_FIELD].get(at));
         self.layer_blocks += u64::from(summary.upper_blocks);
-        self.extents -= found.map_or(0, |at| leaf.extents(at));
         self.extents += u64::from(summary.extents);
-        self.stripe_bytes -= found.map_or(0, |at| leaf.stripe_counts(at).row_bytes());
         self.stripe_bytes += summary.stripes.row_bytes();
         if let Some(usage) = &mut self.usage {
-            found.iter().for_each(|at| usage.subtract(&leaf.get(*at)));
+            found.iter().for_each(|(_, old)| usage.subtract(old));
             if summary.exists() {
                 usage.add(&summary);
             }
         }
         match (found, summary.exists()) {
-            (Ok(at), true) => leaf.set(at, summary),
-            (Ok(at), false) => leaf.remove(at),
+            (Ok((at, old)), true) => leaf.set(at, old, summary),
+            (Ok((at, _)), false) => leaf.remove(at),
             (Err(at), true) => leaf.insert(at, summary),
             (Err(_), false) => {}
         }
