@@ -445,6 +445,7 @@ fn register_request(
     frame: &Frame,
 ) -> (RequestId, Option<TraceBytes>) {
     let span = RequestSpan::from_frame(frame);
+    let trace = span.context_to_forward();
     let request = requests.add(PendingRequest {
         connection,
         frame_request_id: frame.header.request_id,
@@ -460,7 +461,7 @@ fn register_request(
         authorization: Some(authorization),
         span,
     });
-    (request, span.context_to_forward())
+    (request, trace)
 }
 
 const fn extent(io: &IoHeader) -> Extent {

@@ -8,9 +8,12 @@ use pflex_proto::{frame::TraceBytes, ids::DeviceId};
 
 use super::pending_requests::{PendingRequest, RequestKind};
 
-/// The tracing span of a client request, from arrival to reply.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RequestSpan {
+/// The tracing span of a client request, from arrival to reply. Boxed, because a pending request is moved often.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RequestSpan(Option<Box<Traced>>);
+
+#[derive(Clone, Debug)]
+struct Traced {
     /// The client's trace context, which is forwarded if this server exports no spans itself.
     client_context: Option<Context>,
     own: Option<ActiveSpan>,
@@ -18,17 +21,20 @@ pub(crate) struct RequestSpan {
 
 impl RequestSpan {
     pub(crate) fn from_frame(frame: &Frame) -> Self {
-        Self { client_context: frame.trace, own: trace::is_enabled().then(|| ActiveSpan::server(frame.trace)) }
+        let own = trace::is_enabled().then(|| ActiveSpan::server(frame.trace));
+        let is_traced = own.is_some() || frame.trace.is_some();
+        Self(is_traced.then(|| Box::new(Traced { client_context: frame.trace, own })))
     }
 
     /// Returns the trace context to forward to the other replicas.
     pub(crate) fn context_to_forward(&self) -> Option<TraceBytes> {
-        self.own.as_ref().map(ActiveSpan::context).or(self.client_context).map(Context::to_bytes)
+        let traced = self.0.as_ref()?;
+        traced.own.as_ref().map(ActiveSpan::context).or(traced.client_context).map(Context::to_bytes)
     }
 
     /// Ends the span. `refusal` returns the reason if the request failed, and is called only if there is a span.
-    pub(crate) fn end(self, device: DeviceId, request: &PendingRequest, refusal: impl FnOnce() -> Option<String>) {
-        let Some(span) = self.own else { return };
+    pub(crate) fn end(&self, device: DeviceId, request: &PendingRequest, refusal: impl FnOnce() -> Option<String>) {
+        let Some(span) = self.0.as_ref().and_then(|traced| traced.own) else { return };
         span.end(refusal(), || {
             let name = match request.kind {
                 RequestKind::Read => "sds read",
