@@ -9,14 +9,12 @@ use std::{
     future::poll_fn,
     mem,
     panic::AssertUnwindSafe,
-    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Waker},
+    task::{Poll, Waker},
 };
 
 use futures::FutureExt as _;
-use pflex_common::wakeups::Wakeups;
-use pflex_sdc::block::{BlockBackend, Payload};
+use pflex_sdc::block::{BlockBackend, Payload, Slots};
 use tokio::sync::Notify;
 
 use crate::{Error, Request};
@@ -126,49 +124,5 @@ impl<T> State<T> {
         let taken: Vec<_> = (available >= min).then(|| self.completed.drain(..available.min(max)).collect())?;
         self.data_bytes -= taken.iter().map(|completion| completion.data_bytes).sum::<u64>();
         Some(taken)
-    }
-}
-
-/// Futures that run concurrently. Unlike in a `FuturesUnordered`, a finished one leaves its memory to the next.
-struct Slots<F> {
-    slots: Vec<(Pin<Box<Option<F>>>, Waker)>,
-    free: Vec<usize>,
-    wakeups: Wakeups<usize>,
-    woken: Vec<usize>,
-}
-
-impl<F> Default for Slots<F> {
-    fn default() -> Self {
-        Self { slots: Vec::new(), free: Vec::new(), wakeups: Wakeups::default(), woken: Vec::new() }
-    }
-}
-
-impl<F: Future> Slots<F> {
-    /// Starts a future, which `make` can build in place.
-    fn start(&mut self, make: impl FnOnce() -> F, outputs: &mut Vec<F::Output>) {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.slots.push((Box::pin(None), self.wakeups.waker(self.slots.len())));
-            self.slots.len() - 1
-        });
-        self.slots[slot].0.set(Some(make()));
-        self.poll(slot, outputs);
-    }
-
-    fn poll_woken(&mut self, task: &Waker, outputs: &mut Vec<F::Output>) {
-        let mut woken = mem::take(&mut self.woken);
-        self.wakeups.take(task, &mut woken);
-        woken.drain(..).for_each(|slot| self.poll(slot, outputs));
-        self.woken = woken;
-    }
-
-    fn poll(&mut self, slot: usize, outputs: &mut Vec<F::Output>) {
-        let (place, waker) = &mut self.slots[slot];
-        // A waker may outlive its future.
-        let Some(future) = place.as_mut().as_pin_mut() else { return };
-        if let Poll::Ready(output) = future.poll(&mut Context::from_waker(waker)) {
-            place.set(None);
-            self.free.push(slot);
-            outputs.push(output);
-        }
     }
 }

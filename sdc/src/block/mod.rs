@@ -5,6 +5,7 @@
 //! need not be block-aligned: the primary merges partial blocks (safety rule S15).
 
 mod extents;
+mod slots;
 mod sparse_read_result;
 
 use std::future::Future;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 #[cfg(any(test, feature = "testing"))]
 pub use super::testing::memory_backend::{MemoryBackend, MemoryExports};
 pub use extents::{Extent, ExtentState, Extents};
+pub use slots::Slots;
 pub use sparse_read_result::{Payload, Piece};
 
 /// How many times longer a front end polls for a server's reply than for the next request: a read from disk takes that

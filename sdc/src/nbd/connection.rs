@@ -20,16 +20,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures::{Stream, stream::FuturesUnordered};
 use pflex_common::busy_poll::BusyPoll;
 use pflex_common::clock::MonotonicTime;
 use pflex_common::display::{format_duration, size::format_size};
 use pflex_common::socket_io::{Output, poll_fill};
+use pflex_common::wakeups::WakeFlag;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, warn};
+use tracing::{Instrument as _, Span, debug, error, warn};
 
 use super::{
     handshake::{NegotiatedOptions, Tls},
@@ -40,7 +40,7 @@ use super::{
     request::{self, Command, Parsed, ReplyKind, Request},
 };
 use crate::block::{
-    BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload, REPLY_POLL_FACTOR,
+    BlockBackend, ByteRange, Export, Exports, Extent, ExtentState, IoError, Payload, REPLY_POLL_FACTOR, Slots,
 };
 
 /// Maximum concurrent requests per NBD connection. Clients keep at most 64 to 128 in flight.
@@ -100,6 +100,8 @@ pub(super) struct Service<E, A> {
     pub(super) evicted: CancellationToken,
     /// Acquires a connection slot for the transmission phase; returns `None` at the connection limit.
     pub(super) admit: A,
+    /// Names the peer in log records. Entering it at each poll would cost a tenth of a request.
+    pub(super) span: Span,
 }
 
 /// Serves one connection until the client disconnects or violates the protocol, or the server or the export shuts down.
@@ -109,18 +111,18 @@ where
     E: Exports,
     A: Fn() -> Option<P>,
 {
-    let Service { exports, handshake_timeout, budget, busy_poll, shutdown, tls, evicted, admit } = service;
+    let Service { exports, handshake_timeout, budget, busy_poll, shutdown, tls, evicted, admit, span } = service;
     let resources = (budget, busy_poll);
     let bounds =
         HandshakeLimits { until: Instant::now() + handshake_timeout, handshake_timeout, shutdown: &shutdown, evicted };
     let mut input = BytesMut::new();
     let mode = if tls.is_some() { Tls::Forced } else { Tls::Disabled };
     let plain = negotiate(&mut stream, &mut input, &*exports, (mode, None), &admit);
-    match (bounds.enforce(plain).await?, tls) {
+    match (bounds.enforce(plain).instrument(span.clone()).await?, tls) {
         (Negotiated::Closed, _) => Ok(()),
         (Negotiated::Opened(export, agreed, _place), _) => {
-            debug!(export = export.info.name, mode = ?agreed.mode, "NBD export opened");
-            Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
+            debug!(parent: &span, export = export.info.name, mode = ?agreed.mode, "NBD export opened");
+            Transmission::new(stream, input, export, agreed, resources).run(&shutdown, &span).await
         }
         (Negotiated::StartTls(_), None) => unreachable!("STARTTLS is accepted only if TLS is configured"),
         (Negotiated::StartTls(handshake), Some(acceptor)) => {
@@ -130,12 +132,12 @@ where
                 let stream = secured.insert(accepted);
                 negotiate(stream, &mut input, &*exports, (mode, Some(handshake)), &admit).await
             };
-            let negotiated = bounds.enforce(negotiating).await?;
+            let negotiated = bounds.enforce(negotiating).instrument(span.clone()).await?;
             let (Negotiated::Opened(export, agreed, _place), Some(stream)) = (negotiated, secured) else {
                 return Ok(());
             };
-            debug!(export = export.info.name, mode = ?agreed.mode, "NBD export opened over TLS");
-            Transmission::new(stream, input, export, agreed, resources).run(&shutdown).await
+            debug!(parent: &span, export = export.info.name, mode = ?agreed.mode, "NBD export opened over TLS");
+            Transmission::new(stream, input, export, agreed, resources).run(&shutdown, &span).await
         }
     }
 }
@@ -147,7 +149,8 @@ pub(crate) async fn transmit(
     resources: (Budget, Duration),
     shutdown: &CancellationToken,
 ) -> Result<(), ConnectionError> {
-    Transmission::new(stream, BytesMut::new(), export, NegotiatedOptions::default(), resources).run(shutdown).await
+    let transmission = Transmission::new(stream, BytesMut::new(), export, NegotiatedOptions::default(), resources);
+    transmission.run(shutdown, &Span::none()).await
 }
 
 /// The conditions that abort an NBD handshake: timeout, shutdown and eviction by a newer connection.
@@ -270,8 +273,11 @@ where
         }
     }
 
-    async fn run(mut self, shutdown: &CancellationToken) -> Result<(), ConnectionError> {
-        let mut futures = FuturesUnordered::new();
+    async fn run(mut self, shutdown: &CancellationToken, span: &Span) -> Result<(), ConnectionError> {
+        let backend = Arc::clone(&self.export.backend);
+        let mut slots = Slots::default();
+        let mut completed = Vec::new();
+        let may_stop = WakeFlag::default();
         let ended = self.export.ended.clone();
         let mut stop = pin!(async {
             tokio::select! {
@@ -283,16 +289,19 @@ where
         poll_fn(|context| {
             loop {
                 if self.intake == Intake::Open
+                    && let Some(context) = &mut may_stop.take(context.waker())
                     && let Poll::Ready(intake) = stop.as_mut().poll(context)
                 {
                     self.stop(intake);
                 }
                 let mut progress = self.poll_fill(context)?;
+                slots.poll_woken(context.waker(), &mut completed);
                 while let Some(AdmittedRequest { reply, reply_kind, command }) = self.next_to_start(context)? {
-                    futures.push(execute(Arc::clone(&self.export.backend), self.agreed, reply, reply_kind, command));
+                    slots.start(|| execute(&*backend, self.agreed, reply, reply_kind, command), &mut completed);
                 }
-                while let Poll::Ready(Some(done)) = Pin::new(&mut futures).poll_next(context) {
-                    self.finish(done);
+                if !completed.is_empty() {
+                    completed.drain(..).for_each(|done| self.finish(done, span));
+                    slots.shrink_if_idle();
                     progress = true;
                 }
                 let waiting = self.output.len();
@@ -485,7 +494,7 @@ where
         Ok(None)
     }
 
-    fn finish(&mut self, done: Completion) {
+    fn finish(&mut self, done: Completion, span: &Span) {
         self.running -= 1;
         self.running_bytes -= done.weight;
         if matches!(done.outcome, Err(IoError::ShuttingDown)) {
@@ -498,16 +507,17 @@ where
         let export = &self.export.info.name;
         let outcome = match (done.outcome, done.reply_kind) {
             (Ok(CommandOutput::Payload(payload)), ReplyKind::Data { length, .. }) if payload.len() != length => {
-                error!(export, asked = length, got = payload.len(), "the backend returned a read of the wrong length");
+                let got = payload.len();
+                error!(parent: span, export, asked = length, got, "the backend returned a read of the wrong length");
                 Err(ErrorCode::Eio.into())
             }
             (Ok(brought), _) => Ok(brought),
             (Err(reason), _) => {
                 let code = ErrorCode::from(&reason);
                 if code == ErrorCode::Eshutdown || code == ErrorCode::Enotsup {
-                    debug!(export, %reason, "NBD request refused");
+                    debug!(parent: span, export, %reason, "NBD request refused");
                 } else {
-                    warn!(export, %reason, "NBD request failed");
+                    warn!(parent: span, export, %reason, "NBD request failed");
                 }
                 Err(Failure { code, why: reason.to_string().into() })
             }
@@ -527,7 +537,7 @@ where
 }
 
 async fn execute<B: BlockBackend>(
-    backend: Arc<B>,
+    backend: &B,
     agreed: NegotiatedOptions,
     reply: Reply,
     reply_kind: ReplyKind,
@@ -538,13 +548,13 @@ async fn execute<B: BlockBackend>(
     let outcome = match command {
         Command::Read(range) => backend.read(range).await,
         Command::Write(offset, data, durability) => backend.write(offset, data, durability).await.map(nothing),
-        Command::Flush => backend.flush().await.map(nothing),
-        Command::Trim(range, durability) => backend.trim(range, durability).await.map(nothing),
-        Command::WriteZeroes(range, options) => backend.write_zeroes(range, options).await.map(nothing),
-        Command::Cache(range) => backend.cache(range).await.map(nothing),
+        // The rarer operations are boxed, so that their large futures do not enlarge that of every read and write.
+        Command::Flush => Box::pin(backend.flush()).await.map(nothing),
+        Command::Trim(range, durability) => Box::pin(backend.trim(range, durability)).await.map(nothing),
+        Command::WriteZeroes(range, options) => Box::pin(backend.write_zeroes(range, options)).await.map(nothing),
+        Command::Cache(range) => Box::pin(backend.cache(range)).await.map(nothing),
         Command::BlockStatus(range, max) => {
-            // Boxed, so that this large future does not enlarge the future of every read and write.
-            let extents = Box::pin(block_status(&*backend, agreed, range, max)).await;
+            let extents = Box::pin(block_status(backend, agreed, range, max)).await;
             return Completion { reply, reply_kind, weight, outcome: extents.map(CommandOutput::Extents) };
         }
         // `next_to_start` handles empty requests and disconnects, so neither gets here.

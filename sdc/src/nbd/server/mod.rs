@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, info_span, warn};
+use tracing::{debug, info_span, warn};
 
 use self::handshake_limit::Handshakes;
 use super::{
@@ -243,6 +243,7 @@ impl<E: Exports> NbdServer<E> {
             handshake.leave();
             Some(slot)
         };
+        let span = info_span!("nbd", peer);
         let service = Service {
             exports: Arc::clone(&self.exports),
             handshake_timeout: self.limits.handshake_timeout,
@@ -252,26 +253,25 @@ impl<E: Exports> NbdServer<E> {
             tls: self.tls.clone(),
             evicted,
             admit,
+            span: span.clone(),
         };
         let serving = connection::serve(stream, service);
-        let span = info_span!("nbd", peer);
-        connections.spawn(
-            async move {
-                match serving.await {
-                    Ok(()) => debug!("NBD connection closed"),
-                    Err(ConnectionError::Socket(error)) => debug!(%error, "NBD connection lost"),
-                    // Debug level: under a connection flood, one warning each would flood the log as well.
-                    Err(error @ (ConnectionError::HandshakeTimeout(_) | ConnectionError::HandshakeEvicted)) => {
-                        debug!(%error, "NBD connection closed");
-                    }
-                    Err(ConnectionError::Tls(error)) => warn!(%error, "TLS failed; NBD connection closed"),
-                    Err(error @ (ConnectionError::Protocol(_) | ConnectionError::TooSlow(_))) => {
-                        warn!(%error, "NBD connection closed");
-                    }
+        connections.spawn(async move {
+            let outcome = serving.await;
+            let _entered = span.enter();
+            match outcome {
+                Ok(()) => debug!("NBD connection closed"),
+                Err(ConnectionError::Socket(error)) => debug!(%error, "NBD connection lost"),
+                // Debug level: under a connection flood, one warning each would flood the log as well.
+                Err(error @ (ConnectionError::HandshakeTimeout(_) | ConnectionError::HandshakeEvicted)) => {
+                    debug!(%error, "NBD connection closed");
+                }
+                Err(ConnectionError::Tls(error)) => warn!(%error, "TLS failed; NBD connection closed"),
+                Err(error @ (ConnectionError::Protocol(_) | ConnectionError::TooSlow(_))) => {
+                    warn!(%error, "NBD connection closed");
                 }
             }
-            .instrument(span),
-        );
+        });
     }
 }
 
