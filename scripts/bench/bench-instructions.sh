@@ -55,6 +55,11 @@ start_counted() {
 
 is_whole() { all_in_sync && "$pflex" status --check && nbdinfo --size "$(nbd_uri bench)"; }
 
+# After a restart the leader moves primaries back, which must not pass for the work of an idle process.
+is_balanced() {
+  "$pflex" pg list -o json | jq -e 'group_by(.primary_device) | map(length) | length == 2 and max - min <= 1'
+}
+
 # restart_counted NAME...: one at a time, so that the volume keeps a copy.
 restart_counted() {
   local name
@@ -64,6 +69,7 @@ restart_counted() {
     wait_for 120 "$name to start" curl -sf "http://$(sed -n 's/^management = "\(.*\)"$/\1/p' "$cluster_dir/$name/config.toml")/metrics"
     wait_for 120 "$name to serve" is_whole
   done
+  wait_for 120 "balanced primaries" is_balanced
 }
 
 # run_fio JOB REQUESTS FIO-ARGUMENT...

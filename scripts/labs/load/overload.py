@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from statistics import median
 
-from lab.process import require
+from lab.process import Failure, require, wait_for
 from load.testbed import Result, Testbed, header, row
 
 # The smallest limit of a server with one device.
@@ -33,12 +33,15 @@ def unharmed(bed: Testbed) -> Iterator[None]:
     """Provides the volumes, and fails if the block costs a replica, a link, a leader or too much memory."""
     bed.volume("deep", VOLUME_MIB)
     bed.volume("neighbour", 64)
+    # Each move of a primary begins an epoch, which would be blamed on the load.
+    wait_for("balanced primaries", lambda: bed.is_in_sync() and bed.has_balanced_primaries(), 0.5)
     before = bed.incidents()
     yield
     incidents = {name: count - before[name] for name, count in bed.incidents().items()}
     header(*(f"new {name}" for name in incidents), "a server's peak memory")
     row(*incidents.values(), f"{bed.peak_memory()} of {MEMORY_LIMIT} MiB")
-    require(bed.is_in_sync() and not any(incidents.values()), "the load has harmed the cluster")
+    if not bed.is_in_sync() or any(incidents.values()):
+        raise Failure(f"the load has harmed the cluster:\n{bed.pflex('event', 'list', '-o', 'table')}")
     require(bed.peak_memory() <= MEMORY_LIMIT, "a server has exceeded its memory limit")
 
 

@@ -5,6 +5,7 @@ import random
 import signal
 import subprocess
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -76,6 +77,11 @@ class Testbed(Cli):
 
     def is_in_sync(self) -> bool:
         return all(sorted(pg["in_sync"]) == sorted(pg["copies"]) for pg in self.query("pg", "list"))
+
+    def has_balanced_primaries(self) -> bool:
+        """After a restart, the leader moves primaries until no device leads two PGs more than another."""
+        led = Counter(pg["primary_device"] for pg in self.query("pg", "list"))
+        return len(led) == len(SERVERS) and max(led.values()) - min(led.values()) <= 1
 
     def incidents(self) -> dict[str, int]:
         """Counters that no load may change."""
