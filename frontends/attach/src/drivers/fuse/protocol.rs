@@ -14,6 +14,8 @@ pub(super) const MAX_IO_BYTES: usize = MAX_SMALL_WRITE_BYTES as usize + (64 << 1
 const MAX_PAGES: u16 = 128;
 /// Where the data of a write starts: after `fuse_in_header` and `fuse_write_in`.
 pub(super) const WRITE_DATA_START: usize = 80;
+/// The length of a read: `fuse_in_header` and `fuse_read_in`.
+pub(super) const READ_REQUEST_BYTES: usize = 80;
 const BODY_START: usize = 40;
 
 const LOOKUP: u32 = 1;
@@ -55,6 +57,10 @@ pub(super) enum Action {
 
 pub(super) fn request_id(request: &[u8]) -> u64 {
     u64_at(request, 8)
+}
+
+pub(super) fn is_read(request: &[u8]) -> bool {
+    u32_at(request, 4) == READ
 }
 
 /// Decides about the request at the start of a journal slot.

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::{
     holder::Holder,
-    journal::{Journal, SLOTS},
+    journal::{Journal, LARGE_SLOTS},
     protocol::{self, Action, WRITE_DATA_START},
 };
 use crate::drivers::relay::{KernelQueue, Operation, Request};
@@ -29,8 +29,9 @@ impl Queue {
         Self { id, connection, journal, holder, has_recovered: false }
     }
 
+    /// Returns a slot that can receive any request.
     fn free_slot(&self) -> Option<usize> {
-        (0..SLOTS).find(|slot| self.journal.is_free(*slot))
+        (0..LARGE_SLOTS).find(|slot| self.journal.is_free(*slot))
     }
 
     /// Answers the request in a slot, or returns it if it is for the SDC.
@@ -70,7 +71,7 @@ impl KernelQueue for Queue {
 
     fn fetch(&mut self, mut each: impl FnMut(Request)) -> io::Result<bool> {
         if !std::mem::replace(&mut self.has_recovered, true) {
-            for slot in 0..SLOTS {
+            for slot in 0..self.journal.slots() {
                 if !self.journal.is_free(slot) {
                     self.dispatch(slot)?.map(&mut each);
                 }
@@ -78,7 +79,11 @@ impl KernelQueue for Queue {
         }
         while let Some(slot) = self.free_slot() {
             match rustix::io::read(&self.connection, self.journal.request(slot)) {
-                Ok(_) => drop(self.dispatch(slot)?.map(&mut each)),
+                Ok(_) => {
+                    let is_read = protocol::is_read(self.journal.request(slot));
+                    let slot = if is_read { self.journal.move_read(slot) } else { slot };
+                    self.dispatch(slot)?.map(&mut each);
+                }
                 Err(Errno::AGAIN | Errno::INTR) => break,
                 Err(Errno::NODEV | Errno::CONNABORTED) => return Ok(false),
                 Err(error) => return Err(error.into()),
@@ -127,6 +132,32 @@ mod tests {
         [&header[..], &[0; 8], &offset.to_ne_bytes(), &4_u32.to_ne_bytes(), &[0; 20], b"data"].concat()
     }
 
+    /// A FUSE read of four bytes at `offset`.
+    fn read_request(id: u64, offset: u64) -> Vec<u8> {
+        let header = [80_u32, 15].map(u32::to_ne_bytes).concat();
+        [&header, &write_request(id, offset)[8..80]].concat()
+    }
+
+    /// Returns the kernel's end of a connection, and the queue at its other end.
+    fn connect() -> (File, Queue) {
+        // Like /dev/fuse, a packet socket delivers one whole message per call.
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let (kernel, connection) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
+        let connection = File::from(connection);
+        let id = Uuid::new_v4();
+        let journal = Journal::create_file(&crate::drivers::backend_name(id)).unwrap();
+        let holder = Holder::start(id, &connection, &journal).unwrap();
+        (kernel.into(), Queue::new(id, connection, Journal::open(journal).unwrap(), holder))
+    }
+
+    /// Returns the queue of the next process, without a holder.
+    fn successor(first: &Queue) -> Queue {
+        let holder = Holder::find(first.id).unwrap().unwrap();
+        let (connection, journal) = holder.files().unwrap();
+        holder.stop();
+        Queue::new(first.id, connection, Journal::open(journal).unwrap(), holder)
+    }
+
     fn fetch(queue: &mut Queue) -> Vec<Request> {
         let mut requests = Vec::new();
         assert!(queue.fetch(|request| requests.push(request)).unwrap());
@@ -135,15 +166,7 @@ mod tests {
 
     #[test]
     fn a_successor_repeats_only_the_writes_that_were_not_executed() {
-        // Like /dev/fuse, a packet socket delivers one whole message per call.
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        let (kernel, connection) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
-        let mut kernel = File::from(kernel);
-        let connection = File::from(connection);
-        let id = Uuid::new_v4();
-        let journal = Journal::create_file(&crate::drivers::backend_name(id)).unwrap();
-        let holder = Holder::start(id, &connection, &journal).unwrap();
-        let mut first = Queue::new(id, connection, Journal::open(journal).unwrap(), holder);
+        let (mut kernel, mut first) = connect();
         for (id, offset) in [(2, 0), (4, 512), (6, 1024)] {
             kernel.write_all(&write_request(id, offset)).unwrap();
         }
@@ -152,10 +175,7 @@ mod tests {
         // The first process dies here, between executing the second write and freeing its slot.
         first.journal.record_outcome(executed.tag, 0);
 
-        let holder = Holder::find(id).unwrap().unwrap();
-        let (connection, journal) = holder.files().unwrap();
-        let mut second = Queue::new(id, connection, Journal::open(journal).unwrap(), holder);
-        second.holder.stop();
+        let mut second = successor(&first);
         assert_eq!(fetch(&mut second), [running]);
         let mut data = [0; 4];
         second.copy_data(&running, 0, &mut data).unwrap();
@@ -166,5 +186,26 @@ mod tests {
             assert_eq!(reply[..], [&protocol::reply_header(id, 0, 8)[..], &protocol::write_reply(4)].concat());
         }
         assert!(kernel.read(&mut [0; 24]).is_err(), "the third write has no reply yet");
+    }
+
+    #[test]
+    fn sixty_four_reads_run_at_once_and_a_successor_answers_each_under_its_own_id() {
+        let (mut kernel, mut first) = connect();
+        for number in 1..=65 {
+            kernel.write_all(&read_request(2 * number, 512 * number)).unwrap();
+        }
+        let running = fetch(&mut first);
+        let mut second = successor(&first);
+        assert_eq!((running.len(), first.fd().is_some()), (64, false));
+        let mut recovered = fetch(&mut second);
+        recovered.sort_by_key(|request| request.offset);
+        assert_eq!(recovered, running);
+        for request in recovered {
+            second.complete(&request, Ok(b"data")).unwrap();
+            let mut reply = [0; 20];
+            kernel.read_exact(&mut reply).unwrap();
+            assert_eq!(reply[..], [&protocol::reply_header(request.offset / 256, 0, 4)[..], b"data"].concat());
+        }
+        assert!(matches!(fetch(&mut second)[..], [Request { offset, .. }] if offset == 512 * 65));
     }
 }
