@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
 # Builds pflex and libpflex.so with profile-guided optimization into target/pgo: an instrumented build, a training run,
-# then the optimized build. Skips steps that are up to date.
+# then the optimized build. Skips steps that are up to date. With micromamba, it uses the toolchain of releases.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
+. "$root/scripts/lib/toolchain.sh"
 cd "$root"
 
 training=$(realpath -m "$target_dir/pgo-training")
-instrumented=$training/pgo counts=$training/counts profile=$training/pflex.profdata
+counts=$training/counts profile=$training/pflex.profdata
+# With a named target, cargo keeps the flags below away from build scripts and macros.
+target=$(rustc --print host-tuple)
+instrumented=$training/instrumented/$target/pgo optimised=$training/optimised/$target/pgo
 
 # The compiler's own tool always fits its profile format. That of LLVM 19 does too, until the format changes.
 profdata=$(dirname "$(rustc --print target-libdir)")/bin/llvm-profdata
@@ -17,14 +21,21 @@ fi
 
 # build RUSTC-FLAG [CARGO-ARGUMENTS...]: profile data is keyed by symbol names, which depend on the cargo profile and on
 # the features of all dependencies, so both builds select the same packages.
-build() {
-  local flags; read -ra flags <<<"${RUSTFLAGS:-}"
+build() (
+  read -ra flags <<<"${RUSTFLAGS:-}"
+  if has micromamba; then
+    use_toolchain "$(uname -m)"
+    flags+=("${toolchain_flags[@]}")
+  else
+    say "pgo: micromamba is missing, so this build needs the glibc and the libstdc++ of this host"
+  fi
   # rustc keeps the unused sections of an instrumented build, and those of RocksDB need sources that we omit.
   flags+=("$1" "-Clink-arg=-Wl,--gc-sections")
   # The encoded form allows spaces in a path.
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") \
-    cargo build --locked --profile pgo --package pflex --package pflex-client --package pflex-bench "${@:2}"
-}
+    cargo build --locked --profile pgo --target "$target" --package pflex --package pflex-client --package pflex-bench \
+    "${@:2}"
+)
 
 is_trained() {
   local input
@@ -32,17 +43,20 @@ is_trained() {
 }
 
 say "pgo: compiling the instrumented build"
-build "-Cprofile-generate=$counts" --target-dir "$training"
+# The command line and the console need no profile, and optimising the whole binary at link time would not change one.
+build "-Cprofile-generate=$counts" --target-dir "$training/instrumented" \
+  --config profile.pgo.package.pflex.opt-level=0 --config profile.pgo.package.pflex-mgmt.opt-level=0
 
 if ! is_trained; then
   say "pgo: training"
-  # Discard the profiles written by build scripts.
   rm -rf "$counts"
   export PFLEX=$instrumented/pflex
   scripts/build/fio-engine.sh
-  # Built apart, because another package in `build` could change the features of the product's dependencies.
-  cargo build --locked --release --package pflex-jepsen --bin bench-nvme --target-dir "$training"
-  export BENCH_NVME=$training/release/bench-nvme
+  # Built apart, because another package in `build` could change the features of the product's dependencies. With the
+  # package pflex, it shares the dependencies of `make build`.
+  cargo build --locked --release --package pflex --package pflex-jepsen --bin bench-nvme
+  BENCH_NVME=$(realpath "$target_dir/release/bench-nvme")
+  export BENCH_NVME
   env -u LLVM_PROFILE_FILE scripts/build/pgo-train.sh >/dev/null
   "$profdata" merge --output "$profile.new" "$counts"
   # A component without profile data would be slower than in the regular build.
@@ -51,9 +65,14 @@ if ! is_trained; then
     grep -q "$part" <<<"$ran" || die "the training produced no profile data for $part"
   done
   # Cargo does not rebuild dependencies when the profile changes but keeps its name.
-  rm -rf "$target_dir/pgo"
+  rm -rf "$training/optimised"
+  # The compiled build scripts and macros serve both builds.
+  mkdir "$training/optimised"
+  cp -a "$training/instrumented/pgo" "$training/optimised"
   mv "$profile.new" "$profile"
 fi
 
 say "pgo: compiling the optimised build"
-build "-Cprofile-use=$profile" --bin pflex --lib
+build "-Cprofile-use=$profile" --target-dir "$training/optimised" --bin pflex --lib
+mkdir -p "$target_dir/pgo"
+ln -f "$optimised"/{pflex,libpflex.so} "$target_dir/pgo"

@@ -3,6 +3,7 @@
 # minutes on two cores), and points cargo at the result by an untracked .cargo/config.toml.
 # usage: rocksdb.sh              builds the library if needed and configures cargo to use it
 #        rocksdb.sh --print-dir  only prints the directory of the library
+#        rocksdb.sh --toolchain PREFIX NAME  builds another library, with PREFIXg++ and so on, and prints its directory
 #
 # The sources are those of the crate that links the library (librocksdb-sys, at the version in Cargo.lock), so they
 # always match the bindings. They are compiled in unity batches, which RocksDB supports (`unity.cc` in its Makefile);
@@ -26,7 +27,12 @@ grep -qE "^rocksdb = .*default-features = false, features = \[\"$features\"\]" "
   die "rocksdb's features in Cargo.toml are not [\"$features\"]: change 'features' in scripts/build/rocksdb.sh with them"
 
 key=rocksdb-${crate#*+}-$features-O2
-[ "$(uname -m)" = x86_64 ] || key+=-$(uname -m)
+toolchain=''
+if [ "${1:-}" = --toolchain ]; then
+  toolchain=$2 key+=-$3 CXX=${2}g++
+elif [ "$(uname -m)" != x86_64 ]; then
+  key+=-$(uname -m)
+fi
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex
 dir=$cache/$key
 if [ "${1:-}" = --print-dir ]; then echo "$dir"; exit; fi
@@ -95,9 +101,9 @@ build() {
   wait "$pid" || { tail -n 20 "$work/log" >&2; die "RocksDB did not compile; the whole log is $work/log"; }
   # Many batches contain the same inline functions and templates, and a linker keeps the first copy that it sees.
   # Joining the objects here, the most optimised first, keeps unoptimised copies off the data path.
-  (cd "$work" && ld --relocatable -o rocksdb.o O2-*.o O1-*.o O0-*.o && ar crs librocksdb.a rocksdb.o)
+  (cd "$work" && "${toolchain}ld" --relocatable -o rocksdb.o O2-*.o O1-*.o O0-*.o && "${toolchain}ar" crs librocksdb.a rocksdb.o)
   is_complete "$work/librocksdb.a" || die "RocksDB compiled without LZ4; the log is $work/log"
-  strip --strip-debug -o "$dir/.librocksdb.a.new" "$work/librocksdb.a"
+  "${toolchain}strip" --strip-debug -o "$dir/.librocksdb.a.new" "$work/librocksdb.a"
   sync "$dir/.librocksdb.a.new"
   mv "$dir/.librocksdb.a.new" "$dir/librocksdb.a"
   rm -rf "$work"
@@ -111,8 +117,9 @@ if ! is_complete "$dir/librocksdb.a"; then
   is_complete "$dir/librocksdb.a" || build
   exec 9>&-
   # Cargo does not notice that a library was replaced.
-  rm -rf "$target_dir"/{*,*/*}/.fingerprint/librocksdb-sys-*
+  [ -n "$toolchain" ] || rm -rf "$target_dir"/{*,*/*}/.fingerprint/librocksdb-sys-*
 fi
+if [ -n "$toolchain" ]; then echo "$dir"; exit; fi
 
 config=$root/.cargo/config.toml
 wanted="[env]
