@@ -4,6 +4,7 @@
 use pflex_common::{durable_file, net::Endpoint};
 use pflex_mdm::daemon::{JoinFile, Limits, MdmConfigFile, MemberFile};
 use pflex_proto::ids::{MdmId, StoreUuid};
+use pflex_sds::device::detect_thin_provisioning::directory_risk;
 use toml::{Table, Value};
 
 use super::{
@@ -19,17 +20,25 @@ const MAX_SOCKET_PATH_BYTES: usize = 107;
 /// Writes the configuration file of a daemon that `pflex up` adds to a local cluster.
 pub(super) fn write(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> Result<(), Failure> {
     let path = layout.config_file(process);
+    let failure = |error: durable_file::DurableError| Failure::io(&error, error.io().kind().into()).cause(error);
+    let dir = layout.process_dir(process);
+    durable_file::create_dir(&dir).map_err(failure)?;
     let mut table = match process.kind {
         Kind::Mdm => mdm_table(layout, cluster_file, process),
-        Kind::Sds => sds(layout, cluster_file, process),
+        Kind::Sds => {
+            // A local cluster is a trial, so it also starts on a file system that a server would refuse.
+            let risk = directory_risk(&dir).ok().flatten();
+            if let Some(risk) = risk.filter(|_| process.number == 1) {
+                eprintln!("warning: the servers' devices are in {}, where {risk}", layout.dir().display());
+            }
+            sds(layout, cluster_file, process, risk.is_some())
+        }
         Kind::Sdc => sdc(layout, cluster_file, process),
         Kind::Mgmt => mgmt(layout, cluster_file, process),
     };
     table.insert(PID_FILE.to_owned(), text(layout.pid_file(process).display()));
     let content = format!("{HEADER}{}", toml::to_string(&table).expect("a table is TOML"));
-    durable_file::create_dir(&layout.process_dir(process))
-        .and_then(|()| durable_file::replace(&path, content.as_bytes()))
-        .map_err(|error| Failure::io(&error, error.io().kind().into()).cause(error))
+    durable_file::replace(&path, content.as_bytes()).map_err(failure)
 }
 
 /// Builds an MDM's configuration. All MDMs list the same store UUIDs, so that each can recognise a replaced store.
@@ -67,12 +76,13 @@ fn mdm_table(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> T
     Table::try_from(mdm(layout, cluster_file, process)).expect("a configuration is a table")
 }
 
-fn sds(layout: &Layout, cluster_file: &ClusterFile, process: Process) -> Table {
+fn sds(layout: &Layout, cluster_file: &ClusterFile, process: Process, allow_thin: bool) -> Table {
     let size = i64::try_from(cluster_file.device_size_bytes).expect("a size on this machine's disks fits");
     let device = |number| {
         let path = text(layout.device_file(process, number).display());
         let mut entry = table([("path", path), ("size_bytes", Value::Integer(size))]);
         entry.extend(cluster_file.old_layout.then(|| ("self_contained".to_owned(), Value::Boolean(false))));
+        entry.extend(allow_thin.then(|| ("allow_thin".to_owned(), Value::Boolean(true))));
         Value::Table(entry)
     };
     table([
