@@ -19,7 +19,7 @@ export MAKEFILES := $(CURDIR)/scripts/build/jemalloc.mk
 PROFILE ?= release
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 PROFILE_DIR := $(if $(filter dev,$(PROFILE)),debug,$(PROFILE))
-USE_PGO := $(filter 1,$(PGO))
+USE_PGO := $(filter 1,$(PGO))$(filter dist test-dist,$(MAKECMDGOALS))
 # Some targets build nothing if the caller names a binary.
 BUILD_UNLESS_GIVEN := $(if $(PFLEX),,build)
 CSI_UNLESS_GIVEN := $(if $(PFLEX_CSI),,csi)
@@ -31,6 +31,24 @@ PEER ?=
 # These targets build separate programs, which have no profile-guided build.
 WITHOUT_PGO := $(filter ublk test-ublk bench-nbd bench-nvme bench-auth bench-erasure,$(MAKECMDGOALS:bench=bench-$(NAME)))
 $(if $(and $(USE_PGO),$(WITHOUT_PGO)),$(error $(WITHOUT_PGO) does not take PGO=1))
+
+##@ Start here
+.PHONY: up down test demo
+
+# The quick build, unless the caller asks for another one or has made the full one before.
+up: $(if $(or $(USE_PGO),$(filter-out file,$(origin PROFILE)),$(wildcard $(TARGET_DIR)/release/pflex.d)),build,build-quick) ## start a local cluster: 3 MDMs, 3 SDSs, 1 SDC
+	@$(PFLEX) up $(ARGS)
+	@[ "$$(command -v pflex)" -ef $(PFLEX) ] || echo 'up: to use this pflex, run: export PATH=$(dir $(PFLEX)):$$PATH' >&2
+
+down: ## stop the local cluster and keep its data (ARGS=--wipe deletes it)
+	@[ -x $(PFLEX) ] || { echo "error: $(PFLEX) is not built; if a cluster is running, pass the PGO or PROFILE that it was started with" >&2; exit 1; }
+	@$(PFLEX) down $(ARGS)
+
+test: setup rocksdb ## run the linters and all tests
+	@scripts/test/test.sh $(ARGS)
+
+demo: setup build ## copy a file system over NBD while the MDM leader and an SDS are killed
+	@scripts/test/demo.sh $(ARGS)
 
 ##@ General
 .PHONY: help setup setup-build setup-check clean
@@ -54,7 +72,7 @@ clean: ## remove build output (the cached RocksDB library is kept)
 	@cargo clean --quiet
 
 ##@ Build
-.PHONY: build build-quick rocksdb library fio-engine ublk csi deb reference
+.PHONY: build build-quick rocksdb library fio-engine ublk csi deb dist reference
 
 build: rocksdb $(if $(USE_PGO),setup) ## build the pflex binary; PGO=1 takes longer and produces a faster one
 ifdef USE_PGO
@@ -96,23 +114,12 @@ deb: library ## build the Debian packages (program and library, debug symbols, P
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
+dist: library ## build a release in target/dist: a tarball, debs, an RPM and the chart, from the profile-guided build
+	@scripts/build/setup.sh dist
+	@scripts/build/dist.sh
+
 reference: rocksdb ## regenerate the pages of commands, gRPC methods, health codes and metrics in docs/reference
 	@PFLEX_WRITE_REFERENCE=1 cargo test --quiet --locked --workspace --test control_plane project::reference
-
-##@ Run locally
-.PHONY: up down demo
-
-# The quick build, unless the caller asks for another one or has made the full one before.
-up: $(if $(or $(USE_PGO),$(filter-out file,$(origin PROFILE)),$(wildcard $(TARGET_DIR)/release/pflex.d)),build,build-quick) ## start a local cluster: 3 MDMs, 3 SDSs, 1 SDC
-	@$(PFLEX) up $(ARGS)
-	@[ "$$(command -v pflex)" -ef $(PFLEX) ] || echo 'up: to use this pflex, run: export PATH=$(dir $(PFLEX)):$$PATH' >&2
-
-down: ## stop the local cluster and keep its data (ARGS=--wipe deletes it)
-	@[ -x $(PFLEX) ] || { echo "error: $(PFLEX) is not built; if a cluster is running, pass the PGO or PROFILE that it was started with" >&2; exit 1; }
-	@$(PFLEX) down $(ARGS)
-
-demo: setup build ## copy a file system over NBD while the MDM leader and an SDS are killed
-	@scripts/test/demo.sh $(ARGS)
 
 ##@ Lint
 .PHONY: check fix deny
@@ -139,13 +146,10 @@ deny: ## check the licenses, sources and advisories of all dependencies
 	@scripts/lint/deny.sh
 
 ##@ Test
-.PHONY: test test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
+.PHONY: test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-links test-manual test-mutants test-outage test-racks test-release test-witnesses
-
-test: setup rocksdb ## run the linters and all tests
-	@scripts/test/test.sh $(ARGS)
+.PHONY: test-dist test-links test-manual test-mutants test-outage test-racks test-release test-witnesses
 
 test-unprivileged: ## after `make test` as root: repeat the tests that can skip as an ordinary user
 	@scripts/test/test-unprivileged.sh $(ARGS)
@@ -213,7 +217,7 @@ test-kubernetes: $(BUILD_UNLESS_GIVEN) $(CSI_UNLESS_GIVEN) ## test the chart and
 	@scripts/labs/test-kubernetes.py $(ARGS)
 
 test-manual: setup $(BUILD_UNLESS_GIVEN) ## run the commands of the guides on local clusters; ARGS=PAGE runs one page
-	@scripts/test/manual.py $(ARGS)
+	@scripts/test/test-manual.sh $(ARGS)
 
 test-libvirt: ## validate the XML in docs/guides/libvirt.md against libvirt's schema
 	@scripts/build/setup.sh libvirt
@@ -244,6 +248,10 @@ test-openapi: setup $(BUILD_UNLESS_GIVEN) ## test the OpenAPI document with a ge
 test-deploy: library ## test packages, the install guide, chores, containers and upgrades (root); PREVIOUS=BINARY skips a build
 	@scripts/build/setup.sh deploy
 	@PREVIOUS="$(PREVIOUS)" scripts/test/test-deploy.sh $(ARGS)
+
+test-dist: dist ## install the files of `make dist` with dpkg and rpm, and run its tarball on the oldest glibc (root)
+	@scripts/build/setup.sh dist-test
+	@scripts/test/test-dist.sh
 
 test-containers: ## build the Dockerfile, and test compose.yaml in a private Docker engine (root); IMAGE=ARCHIVE skips the build
 	@scripts/build/setup.sh containers

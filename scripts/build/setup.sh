@@ -12,6 +12,7 @@
 #   containers        the image builder, Docker and Compose of `make test-containers`
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
+#   dist, dist-test   the package builders of `make dist`; their linters, for `make test-dist`
 #   peers             the systems that `make bench-mdm` compares against
 #   floor             liburing, for `make bench FLOOR=1`
 #   instructions      valgrind, for `make bench NAME=instructions`
@@ -55,7 +56,15 @@ tool g++ g++
 tool strip binutils
 tool flock util-linux
 libclang
-if [[ ${1:-all} =~ ^(deb|deploy|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [[ ${1:-all} =~ ^(deb|deploy|dist|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [[ ${1:-all} =~ ^(deb|deploy)$ ]]; then tool python3 python3; fi
+if [[ ${1:-all} =~ ^dist(-test)?$ ]]; then tool rpmbuild rpm; fi
+if [ "${1:-all}" = dist-test ]; then
+  tool lintian lintian
+  tool rpmlint rpmlint
+  tool systemd-sysusers systemd-standalone-sysusers
+  tool systemd-tmpfiles systemd-standalone-tmpfiles
+fi
 if [ "${1:-all}" = fio ]; then tool fio fio; fi
 if [ "${1:-all}" = erasure ] && [ ! -e /usr/include/isa-l.h ]; then missing+=(libisal-dev); fi
 if [[ ${1:-all} =~ ^(check|all)$ ]]; then
@@ -303,6 +312,12 @@ if [ "${1:-all}" = migration ]; then
 fi
 
 has cargo || die "cargo is missing: install rustup (https://rustup.rs); it fetches the compiler that rust-toolchain.toml names"
+# A distribution's cargo ignores rust-toolchain.toml, and an old one fails on Cargo.toml without naming a version.
+[[ $(<"$root/Cargo.toml") =~ rust-version\ =\ \"1\.([0-9]+) ]] && needed=${BASH_REMATCH[1]}
+if [[ $(cd "$root" && cargo --version) =~ ^cargo\ 1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -lt "$needed" ]; then
+  die "pflex needs Rust 1.$needed, but $(command -v cargo) is 1.${BASH_REMATCH[1]}:" \
+    "install rustup (https://rustup.rs), and put ~/.cargo/bin first in PATH"
+fi
 if [[ ! ${1:-all} =~ ^(build|chaos|check|check-python|containers|deb|deploy|erasure|fio|kubernetes)$ ]]; then
   axe_core
   nginx_binary

@@ -49,6 +49,17 @@ fn without_a_terminal_or_the_password_the_set_up_lists_the_packages() {
 }
 
 #[test]
+fn the_set_up_names_the_rust_version_if_cargo_is_too_old() {
+    let dir = tempfile::tempdir().unwrap();
+    let cargo = dir.path().join("cargo");
+    fs::write(&cargo, "#!/bin/sh\necho cargo 1.65.0\n").unwrap();
+    fs::set_permissions(cargo, fs::Permissions::from_mode(0o755)).unwrap();
+    let (succeeded, output) = bash(r#"PATH=$PWD:$PATH "$0/scripts/build/setup.sh" build"#, &dir);
+    let needed = format!("needs Rust {}, but", env!("CARGO_PKG_RUST_VERSION"));
+    assert!(!succeeded && output.contains(&needed) && output.contains("is 1.65"), "{output}");
+}
+
+#[test]
 fn without_apt_the_set_up_names_the_missing_programs() {
     let dir = tempfile::tempdir().unwrap();
     for tool in ["bash", "dirname", "env", "id"] {

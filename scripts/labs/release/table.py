@@ -50,6 +50,7 @@ UBLK = Need(
 KUBERNETES = Need(
     "micromamba or KUBERNETES=DIRECTORY", lambda: os.environ.get("KUBERNETES") or shutil.which("micromamba")
 )
+MICROMAMBA = Need("micromamba", lambda: shutil.which("micromamba"))
 HOSTS = (ROOT_USER, NAMESPACES)
 DEVICES = (*HOSTS, FUSE, LOOP)
 
@@ -91,6 +92,7 @@ LABS = (
     Lab("chaos-variants", ("chaos-variants",), DEVICES),
     Lab("racks", ("test-racks",), (*HOSTS, LOOP)),
     Lab("pgo", ("test-fio", "test-witnesses", "PGO=1"), DEVICES, ("PREVIOUS",)),
+    Lab("dist", ("test-dist",), (*HOSTS, MICROMAMBA)),
     Lab("outage", ("test-outage",), DEVICES),
     Lab("errands", ("errands",), HOSTS),
     Lab("fuzz", ("fuzz",)),
