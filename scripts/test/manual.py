@@ -10,6 +10,7 @@ A command must fail exactly if one of its shown lines begins with "error:".
 import argparse
 import os
 import re
+import signal
 import subprocess
 import sys
 import tempfile
@@ -21,7 +22,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 STEP_TIMEOUT_S = 180
 # A view may take a moment to show the result of an earlier command, so it is repeated until it does.
-VIEW = re.compile(r"pflex (status|health|why|[a-z -]+? (list|show|status))\b[^;&]*")
+VIEW = re.compile(r"(pflex (status|health|why|[a-z -]+? (list|show|status))|curl -s \S+/query)\b[^;&]*")
 PRELUDE = r"""
 exec 2>&1
 set -o allexport -o pipefail
@@ -80,11 +81,17 @@ class Shell:
         (home / "bin").mkdir(exist_ok=True)
         (home / "bin/pflex").symlink_to(pflex.resolve())
         self.environment = {
-            "PATH": f"{home}/bin:/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin",
+            "PATH": f"{home}/bin:{os.environ['PATH']}:/usr/sbin:/sbin",
             "HOME": str(home),
             "OFFSET": str(offset),
             "PFLEX_ATTACH_ROOT": str(home / "attach"),
         }
+        # Leads the process group of all commands, so that those in the background can be ended.
+        self.leader = subprocess.Popen(["cat"], stdin=subprocess.PIPE, process_group=0)
+
+    def end_background(self) -> None:
+        os.killpg(self.leader.pid, signal.SIGKILL)
+        self.leader.wait()
 
     def run(self, command: str) -> subprocess.CompletedProcess[str]:
         moved = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(int(port[0]) + self.offset), command)
@@ -97,6 +104,7 @@ class Shell:
             text=True,
             errors="replace",
             timeout=STEP_TIMEOUT_S,
+            process_group=self.leader.pid,
         )
 
     def check(self, step: Step) -> str | None:
@@ -142,6 +150,7 @@ def main() -> int:
             finally:
                 if not options.home:
                     shell.run("pflex down --wipe --yes --timeout 1ms")
+                shell.end_background()
         print(f"{page.name}: {difference or f'{len(steps)} commands work as shown'}", flush=True)
         failures += difference is not None
         commands += len(steps)
