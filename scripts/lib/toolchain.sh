@@ -33,6 +33,8 @@ use_toolchain() {
   toolchain=$dir/bin/$1-conda-linux-gnu-
   # The linker takes the first libstdc++ that it finds.
   toolchain_flags=("-Clinker=${toolchain}gcc" "-Lnative=$dir/static" "-Clink-arg=-Wl,--build-id")
+  # Rust's own lld, because GNU ld keeps every function of an instrumented build, and some need sources that we omit.
+  toolchain_flags+=("-Clink-arg=-fuse-ld=lld" "-Clink-arg=-B$(dirname "$(rustc --print target-libdir)")/bin/gcc-ld")
   ROCKSDB_LIB_DIR=$("$root/scripts/build/rocksdb.sh" --toolchain "$toolchain" "glibc-$oldest_glibc-$1")
   export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1 "CC_$target=${toolchain}gcc" "CXX_$target=${toolchain}g++" \
     "AR_$target=${toolchain}ar" "BINDGEN_EXTRA_CLANG_ARGS_$target=--sysroot=$dir/$1-conda-linux-gnu/sysroot"
