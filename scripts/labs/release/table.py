@@ -109,13 +109,13 @@ EXCLUDED = {
 
 
 def table_errors(makefile: str, labs: Sequence[Lab], excluded: Collection[str]) -> list[str]:
-    """Compares the table with the Makefile's `test-*` targets, and with all targets of its section Test."""
+    """Compares the table with the Makefile's `test` and `test-*`, and with all targets of its section Test."""
 
     def targets(text: str) -> set[str]:
         return set(" ".join(re.findall(r"^(\w[\w -]*):(?!=)", text, re.MULTILINE)).split())
 
     section = makefile.partition("##@ Test\n")[2].partition("##@")[0]
-    tests = targets(section) | {target for target in targets(makefile) if target.startswith("test-")}
+    tests = targets(section) | {target for target in targets(makefile) if target.split("-")[0] == "test"}
     known = {lab.make[0] for lab in labs}.union(excluded)
     table = "scripts/labs/release/table.py"
     errors = [f"{table} neither runs nor excludes `make {target}`" for target in sorted(tests - known)]
