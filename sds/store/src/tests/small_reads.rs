@@ -1,6 +1,6 @@
 //! Small reads: against a model while writes, checkpoints and row reads interleave, and through a real ring.
 
-use std::{future::poll_fn, os::unix::fs::FileExt as _};
+use std::{collections::BTreeMap, future::poll_fn, os::unix::fs::FileExt as _};
 
 use rand::{RngExt as _, SeedableRng as _};
 use rand_chacha::ChaCha8Rng;
