@@ -7,10 +7,7 @@
 
 use std::fmt;
 
-use aes::{
-    Aes256,
-    cipher::{KeyInit as _, generic_array::GenericArray},
-};
+use aes::{Aes256, cipher::KeyInit as _};
 use bytes::{Bytes, BytesMut};
 use pflex_common::volume_wrapping_keys::{VOLUME_KEY_BYTES, VolumeKey};
 use pflex_proto::ids::{ByteCount, ByteOffset};
@@ -34,9 +31,10 @@ impl fmt::Debug for VolumeCipher {
 impl VolumeCipher {
     /// Creates a cipher from the volume's data key.
     pub fn new(key: &VolumeKey) -> Self {
-        let (data, tweak) = key.split_at(VOLUME_KEY_BYTES / 2);
-        let cipher = |half: &[u8]| Aes256::new(GenericArray::from_slice(half));
-        Self(Xts128::new(cipher(data), cipher(tweak)))
+        let (halves, _) = key.as_chunks::<{ VOLUME_KEY_BYTES / 2 }>();
+        let data = Aes256::new((&halves[0]).into());
+        let tweak = Aes256::new((&halves[1]).into());
+        Self(Xts128::new(data, tweak))
     }
 
     /// Checks that the range is sector-aligned.
