@@ -9,7 +9,8 @@ use crate::testing::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_does_not_free_the_disk_of_a_server_that_would_go_on_writing() {
-    let cluster = Cluster::start(1).await;
+    // An MDM that has never run holds off the content checks, which would refuse the older server.
+    let cluster = Cluster::start_first(2, 3, Default::default()).await;
     cluster.create_pool("p", 8).await;
     let older = FakeSds::create_of_release(&cluster, 1, "0.6.0").await;
     let current = FakeSds::create_of_release(&cluster, 2, env!("CARGO_PKG_VERSION")).await;
