@@ -19,6 +19,7 @@ FROM debian:bookworm-slim
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends \
         ca-certificates e2fsprogs kmod libstdc++6 mount util-linux xfsprogs \
+    && apt-get clean \
     && rm -rf /var/lib/apt/lists/*
 # New volumes take their owner from these directories.
 RUN install -d -o 65532 -g 65532 /var/lib/pflex /var/lib/pflex-join

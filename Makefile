@@ -114,7 +114,7 @@ deb: library ## build the Debian packages (program and library, debug symbols, P
 	@scripts/build/setup.sh deb
 	@scripts/build/deb.sh $(ARGS)
 
-dist: library ## build a release in target/dist: a tarball, debs, an RPM and the chart, from the profile-guided build
+dist: library ## build a release in target/dist: a tarball, debs, an RPM, the image and the chart, from the profile-guided build
 	@scripts/build/setup.sh dist
 	@scripts/build/dist.sh
 

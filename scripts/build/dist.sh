@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Writes the files of a release into target/dist, from the built binary ($PFLEX) and the libpflex.so beside it.
+# Writes the files of a release into target/dist, from the built binary ($PFLEX) and the libpflex.so and pflex-csi
+# beside it.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$root/scripts/lib/package.sh"
@@ -39,6 +40,7 @@ put usr/LICENSE <"$root/LICENSE"
 mv "$tree/usr" "$work/$name"
 pack "$work" "$name" "$out/$name.tar.gz"
 pack "$root/deploy/helm" pflex "$out/pflex-$release.tgz"
+"$root/scripts/build/image.sh" "$binary" "${binary%/*}/pflex-csi" "$out/$name.oci.tar" "pflex:$release"
 "$root/scripts/build/deb.sh" "$out"
 "$root/scripts/build/rpm.sh" "$out"
 "$root/scripts/build/licences.py" >"$out/dependencies.txt"

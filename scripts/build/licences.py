@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints all that is linked into pflex and libpflex.so with its licence, and then each distinct licence text once."""
+"""Prints all that is linked into a release with its licence, and then each distinct licence text once."""
 
 import json
 import re
@@ -29,7 +29,8 @@ def cargo(*arguments: str) -> str:
 
 def main() -> None:
     host = subprocess.check_output(("rustc", "--print", "host-tuple"), cwd=ROOT, text=True).strip()
-    tree = cargo("tree", "-p", "pflex", "-p", "pflex-client", "--edges", "normal,no-proc-macro", "--prefix", "none")
+    shipped = ("--package=pflex", "--package=pflex-client", "--package=pflex-csi")
+    tree = cargo("tree", *shipped, "--edges", "normal,no-proc-macro", "--prefix", "none")
     linked = set(re.findall(r"^(\S+) v(\S+)", tree, re.MULTILINE))
     packages = json.loads(cargo("metadata", "--format-version", "1", "--filter-platform", host))["packages"]
     licences = dict(RUNTIMES)

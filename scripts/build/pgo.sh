@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Builds pflex and libpflex.so with profile-guided optimization into target/pgo: an instrumented build, a training run,
-# then the optimized build. Skips steps that are up to date. With micromamba, it uses the toolchain of releases.
+# Builds pflex, libpflex.so and pflex-csi with profile-guided optimization into target/pgo: an instrumented build, a
+# training run, then the optimized build. Skips steps that are up to date. With micromamba, it uses the toolchain of
+# releases.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$root/scripts/lib/toolchain.sh"
@@ -34,7 +35,7 @@ build() (
   # The encoded form allows spaces in a path.
   CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f'; echo "${flags[*]}") \
     cargo build --locked --profile pgo --target "$target" --package pflex --package pflex-client --package pflex-bench \
-    "${@:2}"
+    --package pflex-csi "${@:2}"
 )
 
 is_trained() {
@@ -43,9 +44,11 @@ is_trained() {
 }
 
 say "pgo: compiling the instrumented build"
-# The command line and the console need no profile, and optimising the whole binary at link time would not change one.
+# The command line, the console and the CSI driver need no profile, and optimising the whole binary at link time would
+# not change one.
 build "-Cprofile-generate=$counts" --target-dir "$training/instrumented" \
-  --config profile.pgo.package.pflex.opt-level=0 --config profile.pgo.package.pflex-mgmt.opt-level=0
+  --config profile.pgo.package.pflex.opt-level=0 --config profile.pgo.package.pflex-mgmt.opt-level=0 \
+  --config profile.pgo.package.pflex-csi.opt-level=0
 
 if ! is_trained; then
   say "pgo: training"
@@ -73,6 +76,6 @@ if ! is_trained; then
 fi
 
 say "pgo: compiling the optimised build"
-build "-Cprofile-use=$profile" --target-dir "$training/optimised" --bin pflex --lib
+build "-Cprofile-use=$profile" --target-dir "$training/optimised" --bin pflex --bin pflex-csi --lib
 mkdir -p "$target_dir/pgo"
-ln -f "$optimised"/{pflex,libpflex.so} "$target_dir/pgo"
+ln -f "$optimised"/{pflex,pflex-csi,libpflex.so} "$target_dir/pgo"

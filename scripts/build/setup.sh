@@ -12,7 +12,7 @@
 #   containers        the image builder, Docker and Compose of `make test-containers`
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
-#   dist, dist-test   the package builders of `make dist`; their linters, for `make test-dist`
+#   dist, dist-test   the package and image builders of `make dist`; their linters, for `make test-dist`
 #   peers             the systems that `make bench-mdm` compares against
 #   floor             liburing, for `make bench FLOOR=1`
 #   instructions      valgrind, for `make bench NAME=instructions`
@@ -59,6 +59,11 @@ libclang
 if [[ ${1:-all} =~ ^(deb|deploy|dist|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
 if [[ ${1:-all} =~ ^(deb|deploy)$ ]]; then tool python3 python3; fi
 if [[ ${1:-all} =~ ^dist(-test)?$ ]]; then tool rpmbuild rpm; fi
+if [ "${1:-all}" = dist ]; then
+  tool buildah buildah
+  tool mmdebstrap mmdebstrap
+  tool newuidmap uidmap
+fi
 if [ "${1:-all}" = dist-test ]; then
   tool lintian lintian
   tool rpmlint rpmlint

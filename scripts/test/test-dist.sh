@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Tests the files of `make dist`: their checksums and linters, the tarball on the oldest glibc as an ordinary user, and
-# the packages with the real dpkg and rpm. Needs root. All that it installs goes to overlays in private namespaces.
+# Tests the files of `make dist`: their checksums and linters, the tarball on the oldest glibc as an ordinary user, the
+# image, and the packages with the real dpkg and rpm. Needs root. All that it installs goes to overlays in private
+# namespaces.
 # systemd is not involved: `make test-deploy` runs the services.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
+. "$root/scripts/lib/main-job.sh"
 . "$root/scripts/lib/toolchain.sh"
 
 [ "$(id -u)" = 0 ] || die "this test needs root"
@@ -18,26 +20,16 @@ scratch=$IN_NAMESPACES dist=$(realpath "$target_dir/dist")
 ip link set lo up
 unset PFLEX_MDM XDG_CONFIG_HOME XDG_DATA_HOME
 
-# main_job HOME COMMAND...: a quorum, a volume, and a killed leader. COMMAND runs pflex with that home directory.
-main_job() {
-  local home=$1 pflex=("${@:2}") uri=nbd://127.0.0.1:8005/db began leader
-  began=$(now_ms)
-  "${pflex[@]}" up --device-size 1GiB
-  "${pflex[@]}" volume create db --size 64MiB
-  "${pflex[@]}" volume map db sdc1 --wait
-  qemu-io -f raw -c 'write -P 7 0 4M' $uri
-  leader=$("${pflex[@]}" cluster status -o json | jq .leader)
-  kill -KILL "$(cat "$home/.local/share/pflex/local/mdm$leader/pid")"
-  "${pflex[@]}" volume create logs --size 64MiB
-  [ "$("${pflex[@]}" cluster status -o json | jq .leader)" != "$leader" ] || die "the killed MDM is still the leader"
-  qemu-io -f raw -c 'read -P 7 0 4M' $uri
-  say "dist: a quorum, a volume and a new leader took $(($(now_ms) - began)) ms"
-  "${pflex[@]}" down --wipe --yes
-} >/dev/null
+# main_job_in DIRECTORY USER:GROUP HOME PROGRAM: the main job, with that directory as the root.
+main_job_in() {
+  local dir
+  for dir in dev proc sys; do mount --rbind "/$dir" "$1/$dir"; done
+  main_job "$1$3" env HOME="$3" chroot --userspec="$2" "$1" "$4"
+}
 
 # A root directory with nothing but the tarball, the toolchain's glibc and its libgcc.
 test_tarball() {
-  local jail=$scratch/jail from dir
+  local jail=$scratch/jail from
   from=$(toolchain_dir "$(uname -m)")/$(uname -m)-conda-linux-gnu
   mkdir -p "$jail"/{dev,home,opt,proc,sys,tmp}
   cp -a "$from/sysroot/lib64" "$jail"
@@ -45,9 +37,20 @@ test_tarball() {
   cp -L "$("${from%/*}/bin/${from##*/}-gcc" -print-file-name=libgcc_s.so.1)" "$jail/lib64"
   [ -e "$jail/lib64/libc-$oldest_glibc.so" ] || die "the toolchain's glibc is not $oldest_glibc"
   tar -xzf "$dist"/pflex-*.tar.gz -C "$jail/opt" --strip-components 1
-  for dir in dev proc sys; do mount --rbind "/$dir" "$jail/$dir"; done
   chown nobody "$jail/home" "$jail/tmp"
-  main_job "$jail/home" env HOME=/home chroot --userspec="$(id -u nobody):$(id -g nobody)" "$jail" /opt/bin/pflex
+  main_job_in "$jail" "$(id -u nobody):$(id -g nobody)" /home /opt/bin/pflex
+}
+
+# With the user, the home directory and the entry point that the image names.
+test_image() {
+  local buildah=(buildah --root "$scratch/storage" --runroot "$scratch/run" --storage-driver vfs) container config files
+  container=$("${buildah[@]}" from --quiet "oci-archive:$(echo "$dist"/*.oci.tar)")
+  config=$("${buildah[@]}" inspect "$container" | jq .OCIv1.config)
+  files=$("${buildah[@]}" mount "$container")
+  [ ! -s "$files/etc/resolv.conf" ] || die "the image has the resolver of this host"
+  chroot "$files" pflex-csi --version >/dev/null
+  main_job_in "$files" "$(jq -r .User <<<"$config")" "$(jq -r '.Env[] | select(startswith("HOME="))[5:]' <<<"$config")" \
+    "$(jq -r '.Entrypoint[0]' <<<"$config")"
 }
 
 # test_package INSTALL REMOVE PACKAGE NEWER-PACKAGE
@@ -84,6 +87,8 @@ lintian --allow-root --fail-on error "$dist"/pflex{,-proxmox}_*.deb
 rpmlint --rpmlintrc "$root/deploy/rpmlintrc" "$dist"/*.rpm
 say "dist: the tarball on glibc $oldest_glibc"
 test_tarball
+say "dist: the image"
+test_image
 "$root/scripts/build/deb.sh" "$scratch" 2
 "$root/scripts/build/rpm.sh" "$scratch" 2
 say "dist: dpkg"

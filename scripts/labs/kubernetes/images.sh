@@ -13,7 +13,6 @@ here=$(cd "$(dirname "$0")" && pwd)
 images=$1 pflex=$2 pflex_csi=$3
 shift 3
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/pflex/kubernetes
-base=docker.io/library/debian:bookworm-slim
 mkdir -p "$images" "$cache"
 exec 9>"$cache/lock"
 flock 9
@@ -70,22 +69,15 @@ for sidecar; do
 done
 
 if [ $# = 0 ] && ! is_current stand-in "$here"/sidecars/* "$root"/frontends/csi/proto/*; then
-  debian_image $base "$context"
+  debian_image $debian_base "$context"
   say "kubernetes: building the image stand-in"
-  "$here/sidecars/build.sh" $base localhost/stand-in:test "${storage[@]}" >"$context/log" 2>&1 ||
+  "$here/sidecars/build.sh" $debian_base localhost/stand-in:test "${storage[@]}" >"$context/log" 2>&1 ||
     die "buildah failed: $(tail -n 20 "$context/log")"
   save stand-in
 fi
 
 if ! is_current pflex "$pflex" "$pflex_csi" "$root/Dockerfile" "$root"/deploy/container/*; then
-  debian_image $base "$context"
-  mkdir "$context/deploy"
-  cp -r "$root/deploy/container" "$context/deploy"
-  strip -o "$context/pflex" "$pflex"
-  strip -o "$context/pflex-csi" "$pflex_csi"
-  container=$(buildah from scratch)
-  buildah copy --quiet "$container" "$context"/{pflex,pflex-csi} / >/dev/null
-  buildah commit --quiet --rm "$container" localhost/binaries >/dev/null
+  pflex_context "$context" "$pflex" "$pflex_csi"
   build pflex --layers --build-arg BINARIES=localhost/binaries <"$root/Dockerfile"
   # An interrupted build leaves its containers.
   buildah rm --all >/dev/null
