@@ -21,7 +21,8 @@ fn sealed_data_is_backed_up_restored_and_replicated() {
 
     // The difference between two layers is in stripes too.
     write_in_parts(&a, &mut db, MIB, &sample(1, PIECE));
-    db.trim(&a, 2 * MIB + BLOCK, 3 * BLOCK);
+    // A copy writes each side of the hole apart, and a seal may come between. So each must be worth a seal of its own.
+    db.trim(&a, 2 * MIB + PIECE, 3 * BLOCK);
     wait_until_sealed(&a, "default", 4 * MIB + PIECE..=4 * MIB + PIECE);
     let incremental = back_up();
     assert!((PIECE..=2 * MIB).contains(&number(&incremental, "read_bytes")), "{incremental}");
