@@ -4,10 +4,12 @@ use std::process::ExitCode;
 
 /// The daemons constantly allocate and free small messages on many threads. jemalloc returns memory to the OS after it
 /// has been free for ten seconds.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// By default, each block of 4 KiB has a slab of its own, which takes thousands of instructions to allocate and to free.
+#[cfg(feature = "jemalloc")]
 #[expect(unsafe_code, reason = "jemalloc reads its options from this C string")]
 // SAFETY: jemalloc declares the symbol as a weak `const char *`, and the string ends in a zero.
 #[unsafe(export_name = "_rjem_malloc_conf")]

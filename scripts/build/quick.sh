@@ -9,6 +9,6 @@ cd "$root"
 compile_workspace_with "$root/scripts/build/quick-rustc.sh"
 # Only the intermediate files are shared, so that target/debug/pflex stays the binary of the tests.
 CARGO_BUILD_BUILD_DIR=$target_dir cargo build --locked --target-dir "$target_dir/quick" \
-  --package pflex --bin pflex --features quick-build
+  --package pflex --bin pflex --no-default-features --features quick-build
 mkdir -p "$target_dir/release"
 ln -f "$target_dir/quick/debug/pflex" "$target_dir/release/pflex"

@@ -158,7 +158,8 @@ fn the_tests_reuse_the_dependencies_of_the_quick_build() {
         names.filter(|name| !name.starts_with("pflex")).map(str::to_owned).collect()
     };
     // Only proptest needs the Unicode tables, and few crates are above this one.
-    assert_eq!(compiled_twice(" --features quick-build"), ["regex-syntax"], "add their features to `quick-build`");
+    let quick_build = " --no-default-features --features quick-build";
+    assert_eq!(compiled_twice(quick_build), ["regex-syntax"], "add their features to `quick-build`");
     assert_eq!(compiled_twice(""), ["regex-syntax", "tokio"], "the check finds a difference where there is one");
 }
 
