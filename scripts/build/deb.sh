@@ -10,8 +10,11 @@ set -euo pipefail
 "$root/scripts/build/deb-proxmox.sh" "$@"
 source_tree "${1:-$target_dir/deb}" "$release-${2:-1}"
 
+DEB_HOST_ARCH=$(dpkg --print-architecture)
+if $is_cross_build; then DEB_HOST_ARCH=arm64; fi
+export DEB_HOST_ARCH
 main=debian/pflex debug=debian/pflex-dbgsym deploy=$root/deploy
-lib=usr/lib/$(dpkg-architecture --query DEB_HOST_MULTIARCH)
+lib=usr/lib/$(dpkg-architecture --host-arch "$DEB_HOST_ARCH" --query DEB_HOST_MULTIARCH 2>/dev/null)
 put_program $main $debug "$lib" vendor-completions
 put_services lib
 mkdir -p $debug/{DEBIAN,usr/share/doc}
@@ -25,5 +28,10 @@ install -t $main/DEBIAN "$deploy"/debian/{postinst,prerm,postrm}
 put usr/share/doc/pflex/copyright <"$deploy/debian/copyright"
 gzip -9n <debian/changelog | put usr/share/doc/pflex/changelog.Debian.gz
 
-dpkg-shlibdeps $main/usr/bin/pflex "$main/$lib/libpflex.so.1"
-for package in pflex pflex-dbgsym; do build_package $package "$(dpkg --print-architecture)"; done
+if $is_cross_build; then
+  # dpkg-shlibdeps would need Debian's libraries for arm64. dist.sh checks that these are enough.
+  echo "shlibs:Depends?=libc6 (>= $oldest_glibc), libgcc-s1" >debian/substvars
+else
+  dpkg-shlibdeps $main/usr/bin/pflex "$main/$lib/libpflex.so.1"
+fi
+for package in pflex pflex-dbgsym; do build_package $package "$DEB_HOST_ARCH"; done

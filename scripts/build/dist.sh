@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # Writes the files of a release into target/dist, from the built binary ($PFLEX) and the libpflex.so and pflex-csi
-# beside it.
+# beside it. A cross build for arm64 goes to target/dist-arm64, and has no image and no chart.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$root/scripts/lib/package.sh"
-. "$root/scripts/lib/toolchain.sh"
 
 # check_portable FILE: it may need only glibc and libgcc, in the versions of RHEL 8.
 check_portable() {
@@ -29,7 +28,9 @@ check_portable "$library"
 SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct 2>/dev/null || date +%s)}
 export SOURCE_DATE_EPOCH
 umask 022
-out=$(realpath -m "$target_dir/dist") name=pflex-$release-linux-$(uname -m)
+out=$(realpath -m "$target_dir/dist")
+if $is_cross_build; then out+=-arm64; fi
+name=pflex-$release-linux-$architecture
 rm -rf "$out"
 mkdir -p "$out"
 work=$(mktemp -d "$out/.work.XXXXXX")
@@ -39,8 +40,10 @@ put_program "$work/tree" "$work/symbols" usr/lib site-functions
 put usr/LICENSE <"$root/LICENSE"
 mv "$tree/usr" "$work/$name"
 pack "$work" "$name" "$out/$name.tar.gz"
-pack "$root/deploy/helm" pflex "$out/pflex-$release.tgz"
-"$root/scripts/build/image.sh" "$binary" "${binary%/*}/pflex-csi" "$out/$name.oci.tar" "pflex:$release"
+if ! $is_cross_build; then
+  pack "$root/deploy/helm" pflex "$out/pflex-$release.tgz"
+  "$root/scripts/build/image.sh" "$binary" "${binary%/*}/pflex-csi" "$out/$name.oci.tar" "pflex:$release"
+fi
 "$root/scripts/build/deb.sh" "$out"
 "$root/scripts/build/rpm.sh" "$out"
 "$root/scripts/build/licences.py" >"$out/dependencies.txt"

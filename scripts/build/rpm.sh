@@ -68,8 +68,9 @@ $(cd "$tree" && find usr \( -path usr/share/doc -o -path usr/share/licenses \) -
 - See /usr/share/doc/pflex/CHANGELOG.md.
 END
 # The files are final: rpmbuild must not strip, compress or link them again. RHEL 8 reads xz.
-SOURCE_DATE_EPOCH=$changed_at rpmbuild --quiet -bb --define "_topdir $work/rpm" --define "_rpmdir $out" \
+SOURCE_DATE_EPOCH=$changed_at rpmbuild --quiet -bb --target "$architecture" \
+  --define "_topdir $work/rpm" --define "_rpmdir $out" \
   --define "_dbpath $work/db" --define '_rpmfilename %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm' \
   --define '__os_install_post %{nil}' --define '_build_id_links none' --define '_binary_payload w2.xzdio' \
   --define '_buildhost localhost' "$work/pflex.spec" >&2
-say "rpm: $out/pflex-$release-$revision.$(uname -m).rpm"
+say "rpm: $out/pflex-$release-$revision.$architecture.rpm"

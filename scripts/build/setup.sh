@@ -13,6 +13,7 @@
 #   kubernetes        the container runtime, the image builder and etcd of `make test-kubernetes`
 #   all               for the tests, the demo and the benchmarks; the following sets include it
 #   dist, dist-test   the package and image builders of `make dist`; their linters, for `make test-dist`
+#   arm64             the package builders and the emulator of `make dist-arm64`
 #   peers             the systems that `make bench-mdm` compares against
 #   floor             liburing, for `make bench FLOOR=1`
 #   instructions      valgrind, for `make bench NAME=instructions`
@@ -56,9 +57,10 @@ tool g++ g++
 tool strip binutils
 tool flock util-linux
 libclang
-if [[ ${1:-all} =~ ^(deb|deploy|dist|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
+if [[ ${1:-all} =~ ^(arm64|deb|deploy|dist|fio|proxmox)$ ]]; then tool dpkg-shlibdeps dpkg-dev; fi
 if [[ ${1:-all} =~ ^(deb|deploy)$ ]]; then tool python3 python3; fi
-if [[ ${1:-all} =~ ^dist(-test)?$ ]]; then tool rpmbuild rpm; fi
+if [[ ${1:-all} =~ ^(arm64|dist|dist-test)$ ]]; then tool rpmbuild rpm; fi
+if [ "${1:-all}" = arm64 ]; then tool qemu-aarch64-static qemu-user-static; fi
 if [ "${1:-all}" = dist ]; then
   tool buildah buildah
   tool mmdebstrap mmdebstrap

@@ -1,10 +1,24 @@
-# shellcheck shell=bash disable=SC2154  # root is that of lib.sh
+# shellcheck shell=bash disable=SC2034,SC2154  # root is that of lib.sh; the scripts that source this file read its variables
 # The files of the package pflex: the one description behind the deb, the RPM and the tarball. Source after lib.sh.
+
+. "$root/scripts/lib/toolchain.sh"
 
 binary=$(realpath "${PFLEX:-$target_dir/release/pflex}")
 library=${binary%/*}/libpflex.so
 [ -e "$library" ] || die "$library is missing: run 'make library'"
-release=$("$binary" --version | cut -d ' ' -f 2)
+architecture=$(uname -m)
+objcopy=objcopy
+emulator=()
+is_cross_build=false
+if [ "$architecture" != aarch64 ] && [[ $(LC_ALL=C readelf --file-header "$binary") = *AArch64* ]]; then
+  is_cross_build=true
+  architecture=aarch64
+  objcopy=$(toolchain_prefix $architecture)objcopy
+  use_emulator $architecture
+fi
+
+run_binary() { "${emulator[@]}" "$binary" "$@"; }
+release=$(run_binary --version | cut -d ' ' -f 2)
 
 # put PATH [MODE]: writes stdin to that file of the tree.
 put() { mkdir -p "$tree/${1%/*}" && cat >"$tree/$1" && chmod "${2:-644}" "$tree/$1"; }
@@ -17,9 +31,9 @@ put_stripped() {
   [ -n "$id" ] || die "$1 has no build id"
   symbols=$symbols_tree/usr/lib/debug/.build-id/${id:0:2}/${id:2}.debug
   mkdir -p "${symbols%/*}" "$tree/${2%/*}"
-  objcopy --only-keep-debug "$1" "$symbols"
+  "$objcopy" --only-keep-debug "$1" "$symbols"
   chmod 644 "$symbols"
-  objcopy --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$1" "$tree/$2"
+  "$objcopy" --strip-all --remove-section=.comment --add-gnu-debuglink="$symbols" "$1" "$tree/$2"
   chmod "$3" "$tree/$2"
 }
 
@@ -33,10 +47,10 @@ put_program() {
   put usr/include/pflex.h <"$root/frontends/client/include/pflex.h"
   printf 'Name: pflex\nDescription: pflex client library\nVersion: %s\nLibs: -lpflex\n' "$release" | put "$lib/pkgconfig/pflex.pc"
 
-  "$binary" completions bash | put usr/share/bash-completion/completions/pflex
-  "$binary" completions zsh | put "usr/share/zsh/$4/_pflex"
-  "$binary" completions fish | put usr/share/fish/vendor_completions.d/pflex.fish
-  "$binary" man-pages "$tree/usr/share/man/man1"
+  run_binary completions bash | put usr/share/bash-completion/completions/pflex
+  run_binary completions zsh | put "usr/share/zsh/$4/_pflex"
+  run_binary completions fish | put usr/share/fish/vendor_completions.d/pflex.fish
+  run_binary man-pages "$tree/usr/share/man/man1"
   gzip -9n "$tree"/usr/share/man/man1/*
 
   "$root/scripts/build/licences.py" | gzip -9n | put $doc/dependencies.txt.gz

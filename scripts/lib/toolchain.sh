@@ -8,6 +8,9 @@ toolchain_gcc=14.3.0
 # toolchain_dir ARCHITECTURE
 toolchain_dir() { echo "${XDG_CACHE_HOME:-$HOME/.cache}/pflex/gcc-$toolchain_gcc-glibc-$oldest_glibc-$1"; }
 
+# toolchain_prefix ARCHITECTURE: what precedes gcc, objcopy and so on in the paths of its programs.
+toolchain_prefix() { echo "$(toolchain_dir "$1")/bin/$1-conda-linux-gnu-"; }
+
 # install_toolchain ARCHITECTURE DIRECTORY
 install_toolchain() {
   local platform=linux-${1/x86_64/64} specs
@@ -30,7 +33,7 @@ use_toolchain() {
   local dir target=$1_unknown_linux_gnu
   dir=$(toolchain_dir "$1")
   install_toolchain "$1" "$dir"
-  toolchain=$dir/bin/$1-conda-linux-gnu-
+  toolchain=$(toolchain_prefix "$1")
   # The linker takes the first libstdc++ that it finds.
   toolchain_flags=("-Clinker=${toolchain}gcc" "-Lnative=$dir/static" "-Clink-arg=-Wl,--build-id")
   # Rust's own lld, because GNU ld keeps every function of an instrumented build, and some need sources that we omit.
@@ -38,4 +41,13 @@ use_toolchain() {
   ROCKSDB_LIB_DIR=$("$root/scripts/build/rocksdb.sh" --toolchain "$toolchain" "glibc-$oldest_glibc-$1")
   export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1 "CC_$target=${toolchain}gcc" "CXX_$target=${toolchain}g++" \
     "AR_$target=${toolchain}ar" "BINDGEN_EXTRA_CLANG_ARGS_$target=--sysroot=$dir/$1-conda-linux-gnu/sysroot"
+}
+
+# use_emulator ARCHITECTURE: sets `emulator` to the command that runs its programs on the toolchain's glibc.
+# shellcheck disable=SC2034  # read by the script that sources this file
+use_emulator() {
+  local dir
+  dir=$(toolchain_dir "$1")
+  emulator=("qemu-$1-static" -L "$dir/$1-conda-linux-gnu/sysroot"
+    -E "LD_LIBRARY_PATH=$dir/lib/gcc/$1-conda-linux-gnu/$toolchain_gcc")
 }
