@@ -72,7 +72,7 @@ clean: ## remove build output (the cached RocksDB library is kept)
 	@cargo clean --quiet
 
 ##@ Build
-.PHONY: build build-quick rocksdb library fio-engine ublk csi deb dist reference
+.PHONY: build build-quick rocksdb library fio-engine ublk csi deb dist dist-arm64 reference
 
 build: rocksdb $(if $(USE_PGO),setup) ## build the pflex binary; PGO=1 takes longer and produces a faster one
 ifdef USE_PGO
@@ -118,6 +118,11 @@ dist: library ## build a release in target/dist: a tarball, debs, an RPM, the im
 	@scripts/build/setup.sh dist
 	@scripts/build/dist.sh
 
+dist-arm64: setup-build ## cross-build a tarball, debs and an RPM for arm64 in target/dist-arm64
+	@scripts/build/setup.sh arm64
+	@scripts/build/arm64.sh build --package pflex --package pflex-client
+	@PFLEX=$(TARGET_DIR)/aarch64-unknown-linux-gnu/release/pflex scripts/build/dist.sh
+
 reference: rocksdb ## regenerate the pages of commands, gRPC methods, health codes and metrics in docs/reference
 	@PFLEX_WRITE_REFERENCE=1 cargo test --quiet --locked --workspace --test control_plane project::reference
 
@@ -149,7 +154,7 @@ deny: ## check the licenses, sources and advisories of all dependencies
 .PHONY: test-quick test-stalls test-lint test-fio test-ublk test-telemetry test-powerflex test-deploy acceptance errands
 .PHONY: test-attach test-kernel test-offsite test-disaster test-erasure test-kubernetes test-libvirt test-openapi
 .PHONY: test-unprivileged test-containers test-proxmox test-openstack test-migration test-mixed chaos chaos-variants partitions fuzz
-.PHONY: test-dist test-links test-manual test-mutants test-outage test-racks test-release test-witnesses
+.PHONY: test-arm64 test-dist test-install test-links test-manual test-mutants test-outage test-racks test-release test-saturation test-witnesses
 
 test-unprivileged: ## after `make test` as root: repeat the tests that can skip as an ordinary user
 	@scripts/test/test-unprivileged.sh $(ARGS)
@@ -253,6 +258,13 @@ test-dist: dist ## install the files of `make dist` with dpkg and rpm, and run i
 	@scripts/build/setup.sh dist-test
 	@scripts/test/test-dist.sh
 
+test-arm64: setup rocksdb dist-arm64 ## test the files of `make dist-arm64` in an emulator, and move a cluster between the architectures (root)
+	@scripts/build/setup.sh dist-test
+	@scripts/test/test-arm64.sh $(ARGS)
+
+test-install: setup ## install the last commit with `cargo install --git`, and start a cluster with that program
+	@scripts/test/test-install.sh
+
 test-containers: ## build the Dockerfile, and test compose.yaml in a private Docker engine (root); IMAGE=ARCHIVE skips the build
 	@scripts/build/setup.sh containers
 	@scripts/test/test-containers.sh
@@ -282,24 +294,14 @@ chaos: rocksdb $(BUILD_UNLESS_GIVEN) ## inject faults into a new cluster and che
 	  $(if $(filter 1,$(CONVERTED)),--converted) $(if $(filter 1,$(MIXED)),--mixed) $(if $(filter 1,$(RAW)),--raw) \
 	  $(if $(COPIES),--copies "$(COPIES)") $(if $(ERASURE),--erasure "$(ERASURE)") $(if $(COMPRESSION),--compression "$(COMPRESSION)") $(ARGS)
 
-# The inner runs inherit PFLEX, so they do not build it. The last test needs root too, and CI=true forbids it to skip.
+# The inner runs inherit PFLEX, so they do not build it.
 chaos-variants: $(BUILD_UNLESS_GIVEN) ## chaos runs in turn: load alone, overlapping faults, TLS, encryption, writeback, older devices, coded pools, raw disks (root)
-	@$(MAKE) chaos WORKLOAD=saturation NEMESIS=none ARGS=--hosts
-	@$(MAKE) chaos NEMESIS=overlap
-	@$(MAKE) chaos TLS=1
-	@$(MAKE) chaos ENCRYPTED=1
-	@$(MAKE) chaos CONVERTED=1
-	@$(MAKE) chaos MIXED=1
-	@$(MAKE) chaos WRITEBACK=1
-	@$(MAKE) chaos WRITEBACK=1 WORKLOAD=saturation,nvme NEMESIS=kill-all,power-cut,overlap,restore,recover
-	@$(MAKE) chaos COPIES=3
-	@$(MAKE) chaos ERASURE=2+1
-	@$(MAKE) chaos ERASURE=4+2
-	@$(MAKE) chaos ERASURE=2+1 COMPRESSION=lz4 WORKLOAD=registers,lifecycle NEMESIS=damaged-blocks,servers-down,lost-disks
-	@$(MAKE) chaos ERASURE=2+2 COMPRESSION=zstd WRITEBACK=1 WORKLOAD=cold NEMESIS=kill-all,power-cut,overlap
-	@$(MAKE) chaos RAW=1 WORKLOAD=registers,lifecycle
-	@$(MAKE) chaos RAW=1 ERASURE=2+1 WORKLOAD=registers,lifecycle
-	@cargo test --locked --workspace --test data_path --config "target.'cfg(unix)'.runner='$(SUDO) env CI=true'" -- --ignored saturation
+	@while read -u 3 -r _ variables; do $(MAKE) chaos $$variables 3<&-; done 3< <(grep -v '^#' scripts/test/chaos-variants.txt)
+	@$(MAKE) test-saturation
+
+# CI=true forbids the test to skip.
+test-saturation: setup rocksdb ## verify that the chaos workload `saturation` fails on a build without flow control (root)
+	@scripts/test/cargo.sh test --locked --workspace --test data_path --config "target.'cfg(unix)'.runner='$(SUDO) env CI=true'" -- --ignored saturation
 
 test-links: setup rocksdb ## simulate every graph of cuts on five hosts, and random faults on nine
 	@PFLEX_SIM_RUNS=1024 scripts/test/cargo.sh test --locked --workspace --lib --quiet no_cut_between_five_hosts

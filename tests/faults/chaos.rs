@@ -148,7 +148,7 @@ fn a_status_that_trusts_open_ports_is_caught() {
 
 /// The disks are simulated, because a fast real one empties even an unbounded queue before a replica is overdue.
 #[test]
-#[ignore = "needs the whole machine; run by `make chaos-variants`"]
+#[ignore = "needs the whole machine; run by `make test-saturation`"]
 fn saturation_passes_only_with_flow_control() {
     if pflex_testing::skip_for(raw_disk::unavailable()) {
         return;

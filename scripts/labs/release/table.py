@@ -8,6 +8,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from lab import ROOT
+
 
 @dataclass(frozen=True)
 class Need:
@@ -51,8 +53,20 @@ KUBERNETES = Need(
     "micromamba or KUBERNETES=DIRECTORY", lambda: os.environ.get("KUBERNETES") or shutil.which("micromamba")
 )
 MICROMAMBA = Need("micromamba", lambda: shutil.which("micromamba"))
+PRIVATE_BINFMT = Need(
+    "binfmt_misc in user namespaces (Linux 6.7)",
+    lambda: succeeds("unshare", "--map-root-user", "--mount", "mount", "-t", "binfmt_misc", "none", "/mnt"),
+)
 HOSTS = (ROOT_USER, NAMESPACES)
 DEVICES = (*HOSTS, FUSE, LOOP)
+
+
+def chaos_variants() -> list[Lab]:
+    """Together they take hours, so each has a result of its own."""
+    lines = (ROOT / "scripts/test/chaos-variants.txt").read_text().splitlines()
+    rows = [line.split() for line in lines if not line.startswith("#")]
+    return [Lab(f"chaos-{name}", ("chaos", "PGO=1", *variables), DEVICES) for name, *variables in rows]
+
 
 # Roughly the shortest first. A lab that would skip its faults without root needs root here.
 LABS = (
@@ -72,6 +86,7 @@ LABS = (
     Lab("partitions", ("partitions",), HOSTS),
     Lab("acceptance", ("acceptance",), DEVICES),
     Lab("chaos", ("chaos",), DEVICES),
+    Lab("saturation", ("test-saturation",), DEVICES),
     Lab("offsite", ("test-offsite",)),
     Lab("links", ("test-links",)),
     Lab("telemetry", ("test-telemetry",), DEVICES),
@@ -91,8 +106,10 @@ LABS = (
     Lab("stalls", ("test-stalls",)),
     Lab("racks", ("test-racks",), (*HOSTS, LOOP)),
     Lab("pgo", ("test-fio", "test-witnesses", "PGO=1"), DEVICES, ("PREVIOUS",)),
-    Lab("chaos-variants", ("chaos-variants", "PGO=1"), DEVICES),
+    *chaos_variants(),
     Lab("dist", ("test-dist",), (*HOSTS, MICROMAMBA)),
+    Lab("arm64", ("test-arm64",), (*HOSTS, MICROMAMBA, AMD64, PRIVATE_BINFMT)),
+    Lab("install", ("test-install",), (USER_NAMESPACES,)),
     Lab("outage", ("test-outage",), DEVICES),
     Lab("errands", ("errands",), HOSTS),
     Lab("fuzz", ("fuzz",)),
@@ -100,6 +117,7 @@ LABS = (
 
 # The test targets that are not labs, and why.
 EXCLUDED = {
+    "chaos-variants": "each of its runs is a lab",
     "test": "CI runs it on every commit",
     "test-unprivileged": "CI runs it on every commit",
     "test-quick": "it is a part of `make test`",
