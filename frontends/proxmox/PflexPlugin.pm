@@ -22,7 +22,7 @@ use parent qw(PVE::Storage::Plugin);
 # Tests replace this path.
 our $DEVICE_DIR = '/dev/pflex';
 
-my ($OLDEST_API, $NEWEST_API) = (10, 15);
+my ($OLDEST_API, $NEWEST_API) = (10, 17);
 my ($NOT_FOUND,  $CONFLICT)   = (3,  4);
 
 # pvestatd asks all storages in turn, every 10 s.

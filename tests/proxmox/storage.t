@@ -33,7 +33,7 @@ sub status {
 subtest 'the plugin reports the API version of its host, within its range' => sub {
     ok ${^TAINT}, 'taint mode is on';
     is $plugin->api, PVE::Storage->APIVER, 'this host';
-    my %reported = (9 => 10, (map { $_ => $_ } 10 .. 15), 16 => 15);
+    my %reported = (9 => 10, (map { $_ => $_ } 10 .. 17), 18 => 17);
     for my $version (sort keys %reported) {
         local $SIG{__WARN__} = sub { };
         local *{ qualify_to_ref('PVE::Storage::APIVER') } = sub { $version };
