@@ -3,19 +3,16 @@
 
 usage: corrupt_copy.py FILE PID DEVICE      FILE has the data of one chunk, whose first block is changed.
 """
-import mmap, os, struct, sys
+import ctypes, mmap, os, struct, sys
 
 BLOCK = 4096
 
 
 def checksum(block):
-    """CRC32C, as the server has it in memory."""
-    crc = 0xFFFFFFFF
-    for byte in block:
-        crc ^= byte
-        for _ in range(8):
-            crc = (crc >> 1) ^ (0x82F63B78 * (crc & 1))
-    return struct.pack("=I", crc ^ 0xFFFFFFFF)
+    """The low half of XXH3-64, as the server has it in memory. apt depends on this library."""
+    xxh3 = ctypes.CDLL("libxxhash.so.0").XXH3_64bits
+    xxh3.restype = ctypes.c_uint64
+    return struct.pack("=I", xxh3(block, ctypes.c_size_t(len(block))) & 0xFFFFFFFF)
 
 
 def addresses(pid, memory, pattern):
