@@ -34,6 +34,10 @@ overlay() {
   mkdir -p "/run/layers$1"/{upper,work}
   mount -t overlay -o "lowerdir=$2,upperdir=/run/layers$1/upper,workdir=/run/layers$1/work" overlay "$1"
 }
+# The lab's directory may be below one of the overlays, which would hide what the node writes there.
+lab=$(dirname "$logs")
+mkdir /run/lab
+mount --bind "$lab" /run/lab
 overlay /etc /etc
 overlay /usr "$libvirt/usr:/usr"
 overlay /var /var
@@ -42,6 +46,7 @@ for directory in /etc/{pflex,libvirt} /var/lib/{pflex,libvirt} /var/{cache,log}/
   mkdir -p "$directory"
   mount -t tmpfs -o mode=755 private "$directory"
 done
+mount --move /run/lab "$lab"
 mkdir /var/log/libvirt/qemu
 mount --bind "$logs" /var/log/libvirt/qemu
 touch /usr/bin/pflex
