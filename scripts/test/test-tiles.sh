@@ -52,10 +52,15 @@ expect() {
   say "tiles: correct in both stores $1"
 }
 
+# is_green STORE JQ-FILTER: whether Health, as the filter changes it, is green.
+is_green() {
+  jq ".panels |= map(select(.title == \"Health\") | $2)" "$dashboards/overview.json" >"$cluster_dir/planted.json"
+  displays "$1" 'Health: ok, green' "$cluster_dir/planted.json"
+}
+
 # expect_planted BUG STORE JQ-FILTER: with the bug, Health must be green although there is no quorum.
 expect_planted() {
-  jq ".panels |= map(select(.title == \"Health\") | $3)" "$dashboards/overview.json" >"$cluster_dir/planted.json"
-  displays "$2" 'Health: ok, green' "$cluster_dir/planted.json" >&2 || die "the planted bug was not found: $1"
+  is_green "$2" "$3" >&2 || die "the planted bug was not found: $1"
   say "tiles: found the planted bug: $1"
 }
 
@@ -78,14 +83,17 @@ cluster_up --otlp "$receiver_url"
 scrape_start 127.0.0.1:$((9090 + offset))
 expect "with a healthy cluster" "$healthy"
 
+plain='.targets[0].expr = "max(pflex_cluster_health)"'
+range='del(.targets[0] | .instant, .range) | .fieldConfig.defaults.thresholds.steps[0].color = "green"'
+# A range has a point only at each step, and a fast machine would end the healthy period between two of them.
+wait_for 60 "a healthy point in the range" is_green "$scraped" "$plain | $range"
+
 # The leader dies first, so its last report is "ok".
 victim=$(leader)
 process_kill "$victim"
 if [ "$victim" = mdm1 ]; then process_kill mdm2; else process_kill mdm1; fi
 expect "without a quorum" "$no_quorum"
 
-plain='.targets[0].expr = "max(pflex_cluster_health)"'
-range='del(.targets[0] | .instant, .range) | .fieldConfig.defaults.thresholds.steps[0].color = "green"'
 expect_planted "the last value of the range" "$scraped" "$plain | $range"
 expect_planted "the last value that a dead leader pushed" "$pushed" "$plain"
 
