@@ -30,7 +30,8 @@ end() {
 # Prints every query as `WHERE <tab> QUERY`. Dashboard variables get their defaults, and alert thresholds are removed so
 # that a healthy cluster returns data. Grafana's $__rate_interval is max(step + interval, 4 x interval), where the
 # interval is the query's min step or else 15 s. At the default time range the step is no longer than the interval.
-# A tile's fallback to "n/a" is removed, since it would hide a misspelled metric.
+# A tile's fallback to "n/a" is removed, since it would hide a misspelled metric. For that reason too, both sides of an
+# alert's `unless` must have data.
 queries() {
   jq -r --arg volume "$1" 'def seconds: (.[:-1] | tonumber) * {s: 1, m: 60}[.[-1:]];
     (.templating.list | map({key: "$\(.name)", value: .current.value}) | from_entries) as $defaults
@@ -40,7 +41,9 @@ queries() {
     | "\($of): \($title)\t\($expr | gsub("\\$__rate_interval"; "\($window)s") | gsub("\\$volume"; $volume))"' \
     "$dashboards"/*.json
   curl -s "http://$scraped/api/v1/rules" |
-    jq -r '.data.groups[].rules[] | "alert \(.name)\t\(.query | sub(" (>|==) [0-9.]+$"; ""))"'
+    jq -r '" (>|==) [0-9.]+" as $threshold | .data.groups[].rules[]
+      | (.query | split(" unless ") | if length > 1 then join(" and ") | gsub($threshold; "") else .[0] end) as $query
+      | "alert \(.name)\t\($query | sub("\($threshold)$"; ""))"'
 }
 
 # expect_data NAME STORE: every query must return data from the store.
