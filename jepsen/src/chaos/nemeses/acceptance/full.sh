@@ -23,11 +23,18 @@ full_fill() {
   full_write || die "$kind did not fill up after $files files"
 }
 
+# XFS frees deleted files in the background, and fstrim passes over blocks that are not yet free. A freeze waits for
+# them, which a sync does not.
+full_trim() {
+  if [ "$kind" = xfs ]; then fsfreeze --freeze "$disk_root/fs" && fsfreeze --unfreeze "$disk_root/fs" || return; fi
+  fstrim "$disk_root/fs"
+}
+
 full_recover() {
   full_small_write || die "$kind rejects a small write on a full pool"
   (cd "$disk_root/fs" && seq 0 2 $((files - 1)) | xargs rm) || die "$kind cannot delete files on a full pool"
   sync -f "$disk_root/fs" 2>/dev/null || true # also reports the earlier write failure
-  case $options in discard*) ;; *) fstrim "$disk_root/fs" || die "fstrim on $kind" ;; esac
+  case $options in discard*) ;; *) full_trim || die "fstrim on $kind" ;; esac
   wait_for 60 "writes to resume" full_write_again || die "$kind does not accept writes after files were deleted"
   umount "$disk_root/fs"
   mount -o "loop,$options" "$disk_root/disk/file" "$disk_root/fs"
