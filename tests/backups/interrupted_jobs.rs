@@ -37,16 +37,20 @@ fn wait_for_job(cluster: &Cluster, id: u64, what: &str, wanted: impl Fn(&Value) 
     job
 }
 
-fn has_progress(job: &Value) -> bool {
-    number(&job["progress"], "done_bytes") > 0
+/// Progress counts in the order of the volume, but the first MiB may be the last of the concurrent requests to pass the
+/// limit. That takes minutes at `CRAWL`, so the limit is higher meanwhile.
+fn wait_for_progress(cluster: &Cluster, id: u64, what: &str) -> Value {
+    set_bandwidth(cluster, "1MiB");
+    let job = wait_for_job(cluster, id, what, |job| number(&job["progress"], "done_bytes") > 0);
+    set_bandwidth(cluster, CRAWL);
+    job
 }
 
 /// Kills the job's worker, and waits until the other one has the job.
-fn kill_worker(cluster: &Cluster, id: u64) {
-    let job = wait_for_job(cluster, id, "the job makes progress", has_progress);
-    cluster.kill(text(&job, "worker"));
-    wait_for_job(cluster, id, "the other worker takes over", |now| {
-        !["", text(&job, "worker")].contains(&text(now, "worker"))
+fn kill_worker(cluster: &Cluster, job: &Value) {
+    cluster.kill(text(job, "worker"));
+    wait_for_job(cluster, number(job, "id"), "the other worker takes over", |now| {
+        !["", text(job, "worker")].contains(&text(now, "worker"))
     });
 }
 
@@ -81,12 +85,12 @@ fn jobs_continue_after_their_worker_the_leader_and_the_s3_server_are_killed() {
 
     let id = number(&cluster.json("backup create db -o json"), "id");
     db.write(&cluster, DATA - MIB, &noise(2, 2 * MIB));
-    wait_for_job(&cluster, id, "the backup makes progress", has_progress);
+    let job = wait_for_progress(&cluster, id, "the backup makes progress");
     assert_internal_volumes_are_invisible(&cluster);
-    kill_worker(&cluster, id);
+    kill_worker(&cluster, &job);
     let leader = format!("mdm{}", number(&cluster.json("status -o json"), "leader"));
     cluster.kill(&leader);
-    wait_for_job(&cluster, id, "the new leader learns the progress", has_progress);
+    wait_for_progress(&cluster, id, "the new leader learns the progress");
     s3.kill();
     set_bandwidth(&cluster, "10GiB");
     let waiting = wait_for_job(&cluster, id, "the outage is shown", |job| text(job, "problem").contains("127.0.0.1"));
@@ -99,10 +103,10 @@ fn jobs_continue_after_their_worker_the_leader_and_the_s3_server_are_killed() {
 
     set_bandwidth(&cluster, CRAWL);
     let id = number(&cluster.json("backup restore latest --as db=restored -o json"), "id");
-    wait_for_job(&cluster, id, "the restore makes progress", has_progress);
+    let job = wait_for_progress(&cluster, id, "the restore makes progress");
     assert_internal_volumes_are_invisible(&cluster);
     assert!(!cluster.expect(0, "volume list").contains("restored"), "a volume appears only when it is complete");
-    kill_worker(&cluster, id);
+    kill_worker(&cluster, &job);
     finish(&cluster, id);
     cluster.up(0);
     expected.assert_is(&cluster, "restored");
@@ -110,7 +114,7 @@ fn jobs_continue_after_their_worker_the_leader_and_the_s3_server_are_killed() {
     set_bandwidth(&cluster, CRAWL);
     for words in ["restore latest --as db=cancelled", "create db --full"] {
         let id = number(&cluster.json(&format!("backup {words} -o json")), "id");
-        wait_for_job(&cluster, id, "the job makes progress", has_progress);
+        wait_for_progress(&cluster, id, "the job makes progress");
         cluster.expect(0, &format!("backup job cancel {id}"));
         wait_for_json(&cluster, &format!("backup job show {id}"), |job| job["state"] == "cancelled");
     }
