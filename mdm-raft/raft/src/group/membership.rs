@@ -263,7 +263,7 @@ impl Group {
     }
 
     /// Returns the time since the last contact with a quorum: a leader's message or, on the leader, a majority's
-    /// acknowledgement. The applied state may be stale by that much.
+    /// acknowledgement. That leader may have lost its quorum; [`outage`](Self::outage) covers that case too.
     pub fn since_quorum_contact(&self) -> Duration {
         self.0.quorum_contact.silence(&self.0.raft)
     }

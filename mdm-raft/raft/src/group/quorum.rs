@@ -144,11 +144,14 @@ impl Group {
     }
 
     /// Returns the time since this MDM's last contact with a quorum or, if that is longer, its leader's: a leader that
-    /// has lost its quorum still sends heartbeats. The leader's figure may be a second old. Takes no lock of the state.
+    /// has lost its quorum still sends heartbeats. The applied state may be stale by that much. The leader's figure may
+    /// be a second old. Takes no lock of the state.
     pub fn outage(&self) -> Duration {
         let links = self.0.link_probes.links();
         let leaders = self.status().leader.and_then(|leader| links.report(leader)).map(|report| report.silence);
-        self.since_quorum_contact().max(leaders.unwrap_or_default())
+        // A commit shows the end of an outage before the next probe does.
+        let leaders = leaders.unwrap_or_default().min(self.0.quorum_contact.since_commit(Instant::now()));
+        self.since_quorum_contact().max(leaders)
     }
 
     /// Whether this MDM has been in contact with a quorum since its start.

@@ -162,6 +162,7 @@ impl PeerValidator {
         if let Some(committed) = &append.leader_commit {
             let is_own_term = committed.committed_leader_id().term == append.vote.leader_id().term;
             self.rollback_check.record_leader_commit(committed.index, is_own_term);
+            self.quorum_contact.record_commit(committed.index, Instant::now());
         }
     }
 

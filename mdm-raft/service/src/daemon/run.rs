@@ -250,7 +250,7 @@ fn health(group: &RaftGroup) -> Health {
         return Health::default().check("membership", false, superseded_message(group.identity().node, generation));
     }
     let member_status = group.member_status();
-    let silence = group.since_quorum_contact();
+    let silence = group.outage();
     let failed = group.status().failed;
     let quorum = match &failed {
         Some(why) => format!("Raft has stopped: {why}"),

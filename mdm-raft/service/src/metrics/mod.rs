@@ -196,7 +196,7 @@ fn raft(readings: &mut Readings<'_>, group: &RaftGroup, is_leader: bool) {
     readings.put(&TERM, [], status.term as f64);
     readings.put(&LEADING, [], i64::from(is_leader));
     readings.put(&LEADER_CHANGES, [], group.leader().get().leaderships);
-    readings.put(&SILENCE, [], group.since_quorum_contact().as_secs_f64());
+    readings.put(&SILENCE, [], group.outage().as_secs_f64());
     readings.put(&LOG_LAST, [], last as f64);
     readings.put(&LOG_APPLIED, [], status.applied.map_or(0, |applied| applied.index) as f64);
     readings.put(&LOG_WRITTEN, [], syncs.writes);

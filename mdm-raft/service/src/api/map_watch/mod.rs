@@ -89,7 +89,7 @@ impl Mdm {
             let what = "this MDM was removed from the cluster; try another MDM";
             return Err(grpc_error_status::status(Reason::Removed, what));
         }
-        let silence = self.group().since_quorum_contact();
+        let silence = self.group().outage();
         if silence <= MAX_SILENCE {
             return Ok(());
         }

@@ -111,3 +111,41 @@ async fn a_watch_ends_only_when_its_member_loses_quorum_contact() {
     assert_eq!(grpc_error_status::reason(&again), Some(Reason::NoQuorum));
     members[(leader + 1) % 3].stop().await;
 }
+
+/// The other three may have elected a new leader, so that the follower's map would stay outdated for good.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_ends_when_its_member_follows_a_leader_without_a_quorum() {
+    let cluster = Cluster::start(5).await;
+    let leader = usize::try_from(cluster.status().await.leader).unwrap() - 1;
+    let mut members = std::mem::take(&mut *cluster.members.lock().unwrap());
+    members.rotate_left(leader);
+    let mut follower = MapClient::new(members[1].api().channel(&TlsContext::plaintext()));
+    let mut stream = follower.watch(WatchRequest::default()).await.unwrap().into_inner();
+    members[2..].iter().for_each(|member| member.fault_injector.partition());
+
+    let end = tokio::time::timeout(Duration::from_secs(20), async {
+        loop {
+            if let Err(end) = stream.message().await {
+                return end;
+            }
+        }
+    });
+    assert_eq!(grpc_error_status::reason(&end.await.expect("the watch ends")), Some(Reason::NoQuorum));
+    // The leader's heartbeats pause and resume every two seconds.
+    for _ in 0..20 {
+        let refusal = follower.watch(WatchRequest::default()).await.expect_err("the follower refuses watches");
+        assert_eq!(grpc_error_status::reason(&refusal), Some(Reason::NoQuorum));
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+
+    members[2..].iter().for_each(|member| member.fault_injector.heal());
+    let accepted = tokio::time::timeout(Duration::from_secs(20), async {
+        while follower.watch(WatchRequest::default()).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    accepted.await.expect("the follower serves watches again");
+    for member in &mut members {
+        member.stop().await;
+    }
+}
