@@ -188,16 +188,33 @@ impl<'a> Problem<'a> {
         let candidates = covers::candidates(&self.conflicts, &self.layout.servers, &before.cut_off);
         let ((damage, .., Reverse(cut_off)), unserved) =
             candidates.into_iter().map(judge).min().expect("every graph has a cover");
-        // A link that works again keeps a server down, but takes none down: that would only interrupt its resync.
-        let bad = self.evidence.servers.iter().filter(|(_, is_current)| **is_current);
-        let may_be_down: Servers = bad.flat_map(|((a, b), _)| [*a, *b]).chain(before.down.iter().copied()).collect();
-        let mut down = &cut_off & &may_be_down;
-        for (pg, _) in self.pgs.iter().filter(|(pg, _)| !pg.serves(&cut_off)) {
-            pg.servers().for_each(|server| _ = down.remove(server));
-        }
+        let down = self.down(&cut_off, &before.down);
         let pools = self.layout.clients.iter().filter(|(client, _)| self.unreached.contains_key(client));
         let pools = pools.map(|(client, pools)| (*client, pools.clone())).collect();
         (damage, Plan { cut_off, down, unreached: self.unreached, pools, unserved })
+    }
+
+    /// Returns the servers of `cut_off` that are marked down.
+    fn down(&self, cut_off: &Servers, were_down: &Servers) -> Servers {
+        let mut down = cut_off.clone();
+        for (pg, _) in self.pgs.iter().filter(|(pg, _)| !pg.serves(cut_off)) {
+            pg.servers().for_each(|server| _ = down.remove(server));
+        }
+        let mut bad_links: BTreeMap<SdsId, Vec<SdsId>> = cut_off.iter().map(|server| (*server, Vec::new())).collect();
+        for (a, b) in self.conflicts.iter().filter(|ends| self.evidence.servers.get(ends) == Some(&true)) {
+            bad_links.entry(*a).or_default().push(*b);
+            bad_links.entry(*b).or_default().push(*a);
+        }
+        // A link that works again keeps a server down, but takes none down: that would only interrupt its resync. Nor
+        // does a bad link whose other end is down. The server with the fewest bad links is spared first.
+        let mut newly: Vec<_> = bad_links.into_iter().filter(|(server, _)| !were_down.contains(server)).collect();
+        newly.sort_by_key(|(_, peers)| peers.len());
+        for (server, peers) in newly {
+            if peers.iter().all(|peer| down.contains(peer)) {
+                down.remove(&server);
+            }
+        }
+        down
     }
 
     /// Also returns the clients that are not served. A PG has one primary, so clients that miss different servers may

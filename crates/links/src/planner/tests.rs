@@ -88,6 +88,29 @@ fn a_link_that_works_again_is_avoided_only_while_that_costs_nothing() {
 }
 
 #[test]
+fn in_every_mix_of_bad_and_repaired_links_only_a_bad_one_takes_a_server_down() {
+    const LINKS: [(u32, u32); 6] = [(1, 2), (1, 3), (1, 4), (2, 3), (2, 4), (3, 4)];
+    // Server 5 has good links and every PG, so the PGs need none of the others.
+    let mut layout = layout([1, 2, 3, 4].map(|server| pg(&[server, 5], &[server, 5], 1)), 1);
+    for shares_a_rack in [false, true] {
+        layout.servers.extend([1, 2].map(|id| (SdsId(id), shares_a_rack.then_some(FaultSetId(1)))));
+        for mix in 0..3_u32.pow(6) {
+            let state = |at: u32| [None, Some(false), Some(true)][(mix / 3_u32.pow(at) % 3) as usize];
+            let links = (0..).zip(LINKS).filter_map(|(at, (a, b))| Some(((SdsId(a), SdsId(b)), state(at)?)));
+            let evidence = Evidence { servers: links.collect(), ..Evidence::default() };
+            let bad = evidence.servers.iter().filter(|(_, is_current)| **is_current).map(|((a, b), _)| [*a, *b]);
+            let bad: Vec<_> = bad.filter(|ends| !shares_a_rack || *ends != [SdsId(1), SdsId(2)]).collect();
+            let is_enough = |down: &Servers| bad.iter().all(|ends| ends.iter().any(|end| down.contains(end)));
+            let down = plan(&layout, &evidence, &Plan::default()).down;
+            assert!(is_enough(&down), "{down:?} are too few for {evidence:?}");
+            for server in &down {
+                assert!(!is_enough(&(&down - &[*server].into())), "{server:?} is down needlessly in {evidence:?}");
+            }
+        }
+    }
+}
+
+#[test]
 fn of_two_large_rooms_one_goes_whole_although_only_some_links_are_reported() {
     // Odd servers are in one room, and even ones in the other. The only client is with the even ones.
     let across = |a: u32, step: u32| (a, (a + 2 * step) % 2_048 + 1);
