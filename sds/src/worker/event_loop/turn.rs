@@ -37,7 +37,7 @@ use crate::{
     },
 };
 
-/// Maximum number of frames that a turn takes from one inbox.
+/// Maximum number of frames that a turn takes from one inbox, and of commands that go before them.
 pub(super) const MAX_BATCH: usize = 64;
 /// The same bound in bytes, so that a large write goes to the secondaries before the next one is read.
 const MAX_BATCH_BYTES: usize = 1 << 20;
@@ -68,6 +68,8 @@ struct Turns<'a> {
     fetched: Vec<ReadCompletion>,
     /// The next turn settles even without input.
     must_settle: bool,
+    /// The consecutive turns in which the frames of peers and clients have waited for commands.
+    command_turns: usize,
 }
 
 impl Worker {
@@ -77,7 +79,7 @@ impl Worker {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let pause = pin!(tokio::time::sleep(Duration::ZERO));
         let (rare, gathering, fetched) = Default::default();
-        let mut turns = Turns { rare, tick, pause, gathering, fetched, must_settle: true };
+        let mut turns = Turns { rare, tick, pause, gathering, fetched, must_settle: true, command_turns: 0 };
         let stopped = loop {
             // A turn has its own bounds. Those of the runtime would leave replies unsent.
             let next = match unconstrained(poll_fn(|context| Poll::Ready(self.turn(context, &mut turns)))).await {
@@ -101,16 +103,15 @@ impl Worker {
         let mut has_input = self.connections.collect_ready(context.waker());
         // Leases and the tick that renews them come before all data.
         has_input |= self.receive(Inbox::Leases);
-        self.poll_rare(context, turns)?;
+        let has_more_commands = self.poll_rare(context, turns)?;
         has_input |= self.poll_disk(context, turns);
-        while planted_bugs::has_no_flow_control() && self.connections.is_readable(Inbox::Clients) {
-            let Some(incoming) = self.connections.receive(Inbox::Clients) else { break };
-            self.on_incoming(incoming);
-            has_input = true;
-        }
-        has_input |= self.release(Inbox::Peers) | self.receive(Inbox::Peers);
-        if !self.has_frames(Inbox::Peers) {
-            has_input |= self.release(Inbox::Clients) | self.receive(Inbox::Clients);
+        // With a batch of frames after each command, a busy device would fall behind the cluster map. It would then
+        // refuse requests, and their retries would keep it busy.
+        if has_more_commands && turns.command_turns < MAX_BATCH {
+            turns.command_turns += 1;
+        } else {
+            turns.command_turns = 0;
+            has_input |= self.receive_data();
         }
         // This sends the frames for the secondaries before the local journal write starts.
         if has_input || turns.must_settle {
@@ -128,6 +129,21 @@ impl Worker {
         });
         self.renew_credit();
         Continue(self.plan_next(context, turns, is_disk_idle))
+    }
+
+    /// Handles a batch of the peers' frames, and of the clients' if that leaves none. Returns whether it looked.
+    fn receive_data(&mut self) -> bool {
+        let mut has_input = false;
+        while planted_bugs::has_no_flow_control() && self.connections.is_readable(Inbox::Clients) {
+            let Some(incoming) = self.connections.receive(Inbox::Clients) else { break };
+            self.on_incoming(incoming);
+            has_input = true;
+        }
+        has_input |= self.release(Inbox::Peers) | self.receive(Inbox::Peers);
+        if !self.has_frames(Inbox::Peers) {
+            has_input |= self.release(Inbox::Clients) | self.receive(Inbox::Clients);
+        }
+        has_input
     }
 
     fn plan_next(&mut self, context: &mut Context<'_>, turns: &mut Turns<'_>, is_disk_idle: bool) -> Next {
@@ -150,35 +166,47 @@ impl Worker {
         }
     }
 
-    /// Handles at most one command, tick or other rare event.
-    fn poll_rare(&mut self, task: &Context<'_>, turns: &mut Turns<'_>) -> ControlFlow<Stopped> {
-        let Some(context) = &mut turns.rare.take(task.waker()) else { return Continue(()) };
-        let receivers = &mut self.receivers;
-        if let Poll::Ready(command) = receivers.commands.poll_recv(context) {
+    /// Handles one event of each rare source, so that none can starve another. Returns whether more commands wait.
+    fn poll_rare(&mut self, task: &Context<'_>, turns: &mut Turns<'_>) -> ControlFlow<Stopped, bool> {
+        let Some(context) = &mut turns.rare.take(task.waker()) else { return Continue(false) };
+        if let Poll::Ready(command) = self.receivers.commands.poll_recv(context) {
             match command {
                 Some(Command::Stop(done)) => return Break(Some(done)),
                 None => return Break(None),
                 Some(command) => self.on_command(command),
             }
-        } else if turns.tick.poll_tick(context).is_ready() {
+            self.end_rare_event(context);
+        }
+        if turns.tick.poll_tick(context).is_ready() {
             self.on_tick();
             // A slow tick must not make the next one due at once.
             turns.tick.reset();
-        } else if let Poll::Ready(Some(link)) = receivers.links.poll_recv(context) {
+            self.end_rare_event(context);
+        }
+        if let Poll::Ready(Some(link)) = self.receivers.links.poll_recv(context) {
             let (links, mut cx) = self.link_io();
             links.on_link(&mut cx, link);
-        } else if let Poll::Ready(Some(member)) = receivers.refused.poll_recv(context) {
-            self.dead_peers.on_refused(&self.env, &self.links, &mut self.pgs, member);
-        } else if let Poll::Ready(Some(result)) = receivers.configs_persisted.poll_recv(context) {
-            self.on_configs_persisted(result);
-        } else if let Poll::Ready(Some(forgotten)) = receivers.rows_deleted.poll_recv(context) {
-            self.stale_replicas.on_row_deleted(self.store.narrow(), &mut self.pgs, forgotten);
-        } else {
-            return Continue(());
+            self.end_rare_event(context);
         }
+        if let Poll::Ready(Some(member)) = self.receivers.refused.poll_recv(context) {
+            self.dead_peers.on_refused(&self.env, &self.links, &mut self.pgs, member);
+            self.end_rare_event(context);
+        }
+        if let Poll::Ready(Some(result)) = self.receivers.configs_persisted.poll_recv(context) {
+            self.on_configs_persisted(result);
+            self.end_rare_event(context);
+        }
+        if let Poll::Ready(Some(forgotten)) = self.receivers.rows_deleted.poll_recv(context) {
+            self.stale_replicas.on_row_deleted(self.store.narrow(), &mut self.pgs, forgotten);
+            self.end_rare_event(context);
+        }
+        Continue(!self.receivers.commands.is_empty())
+    }
+
+    /// Settles, and has the next turn poll again: a source that was ready has registered no waker.
+    fn end_rare_event(&mut self, context: &Context<'_>) {
         context.waker().wake_by_ref();
         self.settle();
-        Continue(())
     }
 
     /// Starts the store's IO, and handles what has completed. Returns whether anything has.
@@ -280,4 +308,33 @@ impl HeldByInbox {
 async fn until_woken() {
     let mut has_slept = false;
     poll_fn(|_| if mem::replace(&mut has_slept, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use pflex_proto::{auth::io_token::Secret, frame::FrameKind, ids::KeyId};
+
+    use super::*;
+    use crate::worker::testing::loopback::{Fixture, run};
+
+    /// Queues a session request, `backlog` commands, and then the key that the request needs. Returns the reply.
+    async fn reply_beside(backlog: usize) -> FrameKind {
+        let device = Fixture::start(true).await;
+        let secret = Secret::new(KeyId(1), &[6; 32]);
+        let mut socket = device.queue_session(&secret);
+        (0..backlog).for_each(|_| device.queue(Command::Scrub(None)));
+        device.queue(Command::Secrets(vec![secret]));
+        assert_eq!(socket.next().await.header.kind, FrameKind::HelloReply);
+        socket.next().await.header.kind
+    }
+
+    #[tokio::test]
+    async fn queued_commands_go_before_requests() {
+        run(async { assert_eq!(reply_beside(MAX_BATCH / 2).await, FrameKind::SessionOpened) }).await;
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_commands_does_not_starve_requests() {
+        run(async { assert_eq!(reply_beside(MAX_BATCH * 8).await, FrameKind::Refusal) }).await;
+    }
 }

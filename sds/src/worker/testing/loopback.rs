@@ -14,13 +14,13 @@ use pflex_common::{
     map::ClusterMap,
 };
 use pflex_proto::{
-    auth::io_token::{Secret, SessionKey, Token},
+    auth::io_token::{Secret, SessionKey, Token, TokenKey},
     codec::Wire,
     data::{
         Checksums, Hello, IoHeader, OpenSession, PROTOCOL_VERSION, Peer, ReadRequest, SessionOpened, WriteKind,
         WriteRequest,
     },
-    frame::{FrameKind, encode_frame_with},
+    frame::{FrameKind, encode_frame, encode_frame_with},
     ids::{
         ChunkId, ChunkIndex, DeviceId, Epoch, Generation, Incarnation, KeyId, LayerId, LogTime, Member, OperationId,
         PgId, PgIndex, PoolId, Revision, SdsId, Sequence, SessionId, Version, VolatilityId, VolumeId, VtreeId,
@@ -37,6 +37,7 @@ use crate::{
     store::{self, BlockRange, MemoryMeta, Run},
     worker::{
         Accepted, Command, DeviceCounters,
+        context::handle::MAX_COMMANDS,
         event_loop::Worker,
         gc::stale_replicas::StaleReplicaGc,
         network::wire::{self, LastTrees},
@@ -103,7 +104,7 @@ impl Fixture {
         let has_ring = config.store.use_uring().is_ok();
         let own = config.own;
         let counters = Arc::<DeviceCounters>::default();
-        let (commands, receiver) = mpsc::channel(8);
+        let (commands, receiver) = mpsc::channel(MAX_COMMANDS);
         let mut worker = Worker::new(config, Arc::clone(&counters), receiver);
         // The PG has no configuration row, and would count as partially deleted.
         worker.stale_replicas =
@@ -138,7 +139,27 @@ impl Fixture {
         Self { own, meta, counters, has_ring, version: PROTOCOL_VERSION, commands }
     }
 
+    /// Queues a command. The event loop does not run before the test awaits something.
+    pub(crate) fn queue(&self, command: Command) {
+        assert!(self.commands.try_send(command).is_ok(), "the queue has room");
+    }
+
     pub(crate) async fn connect(&self, peer: Peer) -> Socket {
+        let mut socket = self.queue_connection(peer, BytesMut::new());
+        assert_eq!(socket.next().await.header.kind, FrameKind::HelloReply);
+        socket
+    }
+
+    /// Queues a client's connection on which an `OpenSession` has already arrived.
+    pub(crate) fn queue_session(&self, secret: &Secret) -> Socket {
+        let token = token();
+        let (open, _) = open_session(&token, secret);
+        let mut frame = Vec::new();
+        encode_frame(FrameKind::OpenSession, 0, &open, 0, &mut frame);
+        self.queue_connection(Peer::Sdc { sdc: token.sdc, process: token.process }, frame[..].into())
+    }
+
+    fn queue_connection(&self, peer: Peer, leftover: BytesMut) -> Socket {
         let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
         let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (theirs, _) = listener.accept().unwrap();
@@ -146,23 +167,17 @@ impl Fixture {
         let oldest = self.version;
         let newest = self.version;
         let hello = Hello { oldest, newest, cluster: testing::CLUSTER, device: self.own.device, peer };
-        let accepted = Accepted { stream: theirs.into(), hello, request_id: 1, leftover: BytesMut::new() };
-        self.commands.send(Command::Accepted(accepted)).await.unwrap();
-        let mut socket = Socket(FrameReader::new(TcpStream::from_std(ours).unwrap()));
-        assert_eq!(socket.next().await.header.kind, FrameKind::HelloReply);
-        socket
+        self.queue(Command::Accepted(Accepted { stream: theirs.into(), hello, request_id: 1, leftover }));
+        Socket(FrameReader::new(TcpStream::from_std(ours).unwrap()))
     }
 
     pub(crate) async fn client(&self) -> Client {
-        let token = test_authorization().token().clone();
-        let token = Token { cluster: testing::CLUSTER, expires: LogTime(3_600_000), ..token };
+        let token = token();
         let mut socket = self.connect(Peer::Sdc { sdc: token.sdc, process: token.process }).await;
-        let generation = Generation { boot: 1, counter: 1, process: token.process };
-        let (signed, key) = secret().sign(&token);
-        let open = OpenSession { volume: token.volume, generation, token: signed, renews: None };
+        let (open, key) = open_session(&token, &secret());
         socket.send(FrameKind::OpenSession, &open).await;
         let opened: SessionOpened = socket.next().await.message().unwrap();
-        let key = key.session_key(&opened.nonce, &generation, self.own.device);
+        let key = key.session_key(&opened.nonce, &open.generation, self.own.device);
         Client { socket, session: opened.session, key, sequence: 0, read_length: 512, sends_crc: false }
     }
 
@@ -196,6 +211,16 @@ impl Fixture {
 
 fn secret() -> Secret {
     Secret::new(KeyId(1), &[5; 32])
+}
+
+fn token() -> Token {
+    Token { cluster: testing::CLUSTER, expires: LogTime(3_600_000), ..test_authorization().token().clone() }
+}
+
+fn open_session(token: &Token, secret: &Secret) -> (OpenSession, TokenKey) {
+    let generation = Generation { boot: 1, counter: 1, process: token.process };
+    let (signed, key) = secret.sign(token);
+    (OpenSession { volume: token.volume, generation, token: signed, renews: None }, key)
 }
 
 pub(crate) struct Socket(pub(crate) FrameReader<TcpStream>);
