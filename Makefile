@@ -176,7 +176,7 @@ test-fio: fio-engine ## verify data with fio through the client library
 	@scripts/test/test-fio.sh
 
 test-ublk: setup build ublk ## test pflex-ublk (root); KERNEL=LINUX-IMAGE.deb runs it in a virtual machine
-	@$(if $(KERNEL),scripts/build/setup.sh kernel && scripts/test/with-kernel.sh "$(KERNEL)") scripts/test/test-ublk.sh
+	@$(if $(KERNEL),scripts/build/setup.sh kernel &&) scripts/test/test-ublk.sh "$(KERNEL)"
 
 # Both also take PFLEX=BINARY, PREVIOUS=BINARY, OUTAGE=SECONDS, KILLS=N and COUNT=N; ARGS=--help lists the steps.
 test-attach: $(BUILD_UNLESS_GIVEN) ## test mounted volumes through kills, an outage, an upgrade and a resize (root)

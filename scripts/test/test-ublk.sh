@@ -1,59 +1,41 @@
 #!/usr/bin/env bash
 # Tests pflex-ublk against the kernel driver: verified IO, a file system, a server failure, a read-only mapping, a clean
-# shutdown and a kill. Requires root and `make ublk`. If the kernel lacks ublk_drv, run it through with-kernel.sh.
+# shutdown and a kill. Requires root and `make ublk`.
+# usage: test-ublk.sh [LINUX-IMAGE.deb]      with a kernel, pflex-ublk runs in a virtual machine
+# The cluster stays outside that machine: on emulated processors it cannot keep its timeouts.
 set -euo pipefail
 . "$(dirname "$0")/../lib/lib.sh"
 . "$(dirname "$0")/../lib/cluster.sh"
 . "$(dirname "$0")/../lib/library.sh"
 
-[ -e /dev/ublk-control ] || modprobe ublk_drv || die "this kernel has no ublk_drv: give KERNEL=LINUX-IMAGE.deb"
+kernel=${1:-}
+if [ -n "$kernel" ]; then
+  [ -n "${IN_NET_NAMESPACE:-}" ] || IN_NET_NAMESPACE=1 exec unshare --net "$0" "$@"
+  ip link set lo up
+fi
+
 cluster_start ublk 22730 --mdm 1 --device-size 1GiB
-config=$(library_client app disk 128MiB) mounted=$cluster_dir/mounted server=''
+shared=$cluster_dir/shared
+mkdir "$shared"
+config=$(library_client app disk 128MiB)
+cp "$config" "$shared/"
 "$pflex" volume map disk sdc1 --wait >/dev/null
-mkdir "$mounted"
-trap 'status=$?; umount -q "$mounted" || true; [ -z "$server" ] || detach || true; cluster_end "$status"' EXIT
 
-attach() {
-  : >"$cluster_dir/path"
-  "$(dirname "$pflex")/pflex-ublk" --config "$config" "$1" >"$cluster_dir/path" 2>>"$cluster_dir/ublk.log" & server=$!
-  wait_for 60 "the device" test -s "$cluster_dir/path" || die "$(tail -n 5 "$cluster_dir/ublk.log")"
-  device=$(<"$cluster_dir/path")
+# The steps cannot signal a process outside their machine, so they ask through a file.
+kill_server_on_request() {
+  until [ -e "$shared/kill-server" ]; do
+    kill -0 $$ 2>/dev/null || return
+    sleep 0.2
+  done
+  process_kill sds1
+  touch "$shared/server-killed"
 }
-detach() { local pid=$server; server=''; kill "-${1:-TERM}" "$pid" && wait "$pid"; }
-passes() { "${@:2}" >"$cluster_dir/step.log" 2>&1 || { cat "$cluster_dir/step.log" >&2; die "check failed: $1"; }; say "ok: $1"; }
-fails() { ! "$@"; }
-job() { fio --name=job --iodepth=96 --rw=randwrite --bsrange=512-128k --size=16m --verify=crc32c --verify_state_save=0 "$@"; }
-on_device() { job --ioengine=libaio --direct=1 --filename="$device" "$@"; }
+kill_server_on_request &
 
-attach disk
-passes "the device has the volume's size" test "$(blockdev --getsize64 "$device")" = $((128 << 20))
-passes "requests end at chunk boundaries" test "$(<"/sys/block/${device##*/}/queue/chunk_sectors")" = 2048
-passes "more requests than the queue holds" on_device
-passes "the same data through NBD" job --ioengine=nbd "--uri=$(nbd_uri disk)" --verify_only
-blkdiscard --force --length 1MiB "$device" 2>/dev/null
-blkdiscard --force --zeroout --offset 1MiB --length 1MiB "$device" 2>/dev/null
-passes "discarded and zeroed ranges read as zeros" cmp --bytes=2MiB "$device" /dev/zero
-passes "the verification notices that" fails on_device --verify_only
-passes "requests larger than a buffer, with FUA" on_device --bsrange=4m-4m --iodepth=2 --sync=dsync
-
-head -c 8M /dev/urandom >"$cluster_dir/file"
-mke2fs -qF -t ext4 "$device"
-mount "$device" "$mounted"
-process_kill sds1
-passes "a file is written while a server is down" dd if="$cluster_dir/file" of="$mounted/file" bs=1M conv=fsync
-detach KILL 2>/dev/null || true
-passes "after a kill IO fails, and does not hang" fails dd if="$mounted/file" of=/dev/null iflag=direct bs=4k
-umount "$mounted"
-
-attach disk
-mount "$device" "$mounted"
-passes "the file has survived the kill" cmp "$cluster_dir/file" "$mounted/file"
-umount "$mounted"
-passes "the file system is consistent" e2fsck -fn "$device"
-passes "SIGTERM ends the process with status 0" detach
-passes "the device is gone" test ! -e "$device" -a ! -e "${device/ublkb/ublkc}"
-
-{ "$pflex" snapshot create disk@kept && "$pflex" volume map disk@kept app; } >/dev/null
-attach disk@kept
-passes "a snapshot is read-only" test "$(blockdev --getro "$device")" = 1
-passes "it has the file system" e2fsck -fn "$device"
+steps=("$root/scripts/test/ublk-steps.sh" "$cluster_dir" "$port_offset")
+if [ -n "$kernel" ]; then
+  ports=$((8000 + port_offset))-$((9999 + port_offset))
+  "$root/scripts/test/with-kernel.sh" --output "$shared" --forward "$ports" "$kernel" "${steps[@]}" /run/output
+else
+  "${steps[@]}" "$shared"
+fi
