@@ -13,8 +13,8 @@ use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        TransferLeaderRequest, WatchReply, WatchRequest, cluster_client::ClusterClient, map_client::MapClient,
-        watch_reply::Event,
+        ClusterMap, TransferLeaderRequest, WatchReply, WatchRequest, cluster_client::ClusterClient,
+        map_client::MapClient, watch_reply::Event,
     },
 };
 use rand::{SeedableRng as _, rngs::StdRng};
@@ -283,20 +283,39 @@ async fn an_evicted_revision_is_reported_with_the_oldest_available() {
     cluster.stop().await;
 }
 
+/// Opens a watch, and retries after every error but that the updates are no longer available.
+async fn open_when_serving(api: &Endpoint, from_revision: u64) -> Result<Streaming<WatchReply>, Status> {
+    loop {
+        match open(api, from_revision).await {
+            Err(error) if grpc_error_status::reason(&error) != Some(Reason::Compacted) => {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            opened => return opened,
+        }
+    }
+}
+
+async fn full_map(api: &Endpoint) -> ClusterMap {
+    let first = open_when_serving(api, 0).await.unwrap().message().await.unwrap().unwrap();
+    let Some(Event::Full(map)) = first.event else { panic!("a watch from revision 0 begins with {first:?}") };
+    map
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_mdm_resumes_a_watcher_that_has_missed_no_update() {
     let cluster = Cluster::start(1).await;
     cluster.create_domain("e").await.unwrap();
     let api = cluster.members.lock().unwrap()[0].api();
-    let mut history = History::default();
-    history.record(open(&api, 0).await.unwrap().message().await.unwrap().unwrap());
-    // A rejected command raises the revision, but leaves the map as it is.
-    cluster.create_domain("e").await.unwrap_err();
-    cluster.stop_leader().await;
-    cluster.restart(0);
-    while let Err(error) = open(&api, history.newest).await {
-        assert_ne!(grpc_error_status::reason(&error), Some(Reason::Compacted), "{error:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    loop {
+        let known = full_map(&api).await;
+        // A rejected command raises the revision, but leaves the map as it is.
+        cluster.create_domain("e").await.unwrap_err();
+        cluster.stop_leader().await;
+        cluster.restart(0);
+        let Err(error) = open_when_serving(&api, known.revision).await else { break };
+        // The watcher may really have missed an update: the leader of a new cluster turns on content checks.
+        let present = ClusterMap { revision: known.revision, ..full_map(&api).await };
+        assert_ne!(present, known, "{error:?}");
     }
     cluster.stop().await;
 }
