@@ -95,7 +95,7 @@ fn the_smallest_holder_sets_the_limit() {
 
 #[test]
 fn no_figure_changes_because_servers_are_down() {
-    for seed in Seeds::half_fixed(40) {
+    for seed in Seeds::half_fixed(40).and(&[15_379_806_934_809_621_744]) {
         let mut random = rng(seed);
         let (k, m) = [(2, 1), (4, 2)][random.random_range(0..2)];
         let mut servers: Vec<u8> = (1..=(k + m) as u8 + random.random_range(0..3)).collect();
@@ -117,6 +117,8 @@ fn no_figure_changes_because_servers_are_down() {
         let left = whole.left.unwrap().writable.get();
         assert!(left == 0 || whole.used.get() + left <= whole.capacity.get(), "{whole:?}");
 
+        // A very small device may get no shard, and then counts towards the capacity only while it is up.
+        servers.retain(|n| world.state.pgs_of(POOL).any(|pg| pg.replicas.contains(&id(*n))));
         servers.shuffle(&mut random);
         for n in servers.into_iter().take(m as usize) {
             reports.spaces.remove(&id(n));
