@@ -141,10 +141,7 @@ async fn concurrent_proposals_share_syncs() {
     let group = cluster.0[cluster.leader().await].group().clone();
     let before = group.sync_count();
     let began = Instant::now();
-    let proposals = (0..500).map(|number| {
-        let group = group.clone();
-        async move { group.propose(domain(&format!("d{}", number % 50))).await.unwrap() }
-    });
+    let proposals = (0..500).map(|number| cluster.propose(domain(&format!("d{}", number % 50))));
     futures::future::join_all(proposals).await;
     let count = group.sync_count();
     let took = began.elapsed();
