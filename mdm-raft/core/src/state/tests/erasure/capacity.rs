@@ -117,14 +117,17 @@ fn no_figure_changes_because_servers_are_down() {
         let left = whole.left.unwrap().writable.get();
         assert!(left == 0 || whole.used.get() + left <= whole.capacity.get(), "{whole:?}");
 
-        // A very small device may get no shard, and then counts towards the capacity only while it is up.
-        servers.retain(|n| world.state.pgs_of(POOL).any(|pg| pg.replicas.contains(&id(*n))));
+        let mut capacity_holds = true;
         servers.shuffle(&mut random);
         for n in servers.into_iter().take(m as usize) {
+            // A very small device may get no shard, and then counts towards the capacity only while it is up.
+            capacity_holds &= world.state.pgs_of(POOL).any(|pg| pg.replicas.contains(&id(n)));
             reports.spaces.remove(&id(n));
             assert_eq!(space(&world, &reports).left, whole.left, "server {n} is silent");
             stop(&mut world, &[n]);
-            assert_eq!(space(&world, &reports), whole, "server {n} is down");
+            let degraded = space(&world, &reports);
+            let capacity = if capacity_holds { whole.capacity } else { degraded.capacity.min(whole.capacity) };
+            assert_eq!(degraded, PoolSpace { capacity, ..whole }, "server {n} is down");
         }
     }
 }
