@@ -99,6 +99,9 @@ build() {
   trap 'exit 130' INT
   trap 'exit 143' TERM
   wait "$pid" || { tail -n 20 "$work/log" >&2; die "RocksDB did not compile; the whole log is $work/log"; }
+  # When this script exits, both pids may belong to other processes.
+  kill "$reporter" 2>/dev/null || true
+  trap - EXIT
   # Many batches contain the same inline functions and templates, and a linker keeps the first copy that it sees.
   # Joining the objects here, the most optimised first, keeps unoptimised copies off the data path.
   (cd "$work" && "${toolchain}ld" --relocatable -o rocksdb.o O2-*.o O1-*.o O0-*.o && "${toolchain}ar" crs librocksdb.a rocksdb.o)

@@ -14,6 +14,6 @@ test_pid=$!
     kill -CONT "$test_pid"
   done
 ) >/dev/null 2>&1 &
-staller_pid=$!
-trap 'kill "$staller_pid" 2>/dev/null || true' EXIT
+# Only running jobs: a long test outlasts its staller, whose pid may by then belong to another process.
+trap 'kill $(jobs -pr) 2>/dev/null || true' EXIT
 wait "$test_pid"
