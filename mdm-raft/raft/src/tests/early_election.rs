@@ -1,12 +1,12 @@
 //! Elections on evidence of the leader's death. The members' election timers run for minutes, longer than a test waits,
 //! so a new leader proves that the evidence elected it.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pflex_proto::ids::MdmId;
 
 use super::harness::{Cluster, Member, domain, has_domain, states_differing, until};
-use crate::RaftGroup;
+use crate::{ProposeError, RaftGroup};
 
 fn term(group: &RaftGroup) -> u64 {
     group.leader().get().term
@@ -21,11 +21,17 @@ async fn settle(cluster: &Cluster, name: &str) {
 
 /// Makes `follower` reject the traffic of the first member, the leader, and waits until it believes the leader dead.
 async fn reject_leader(cluster: &Cluster, follower: usize) {
-    cluster.0[follower].fault_injector.reject(MdmId(1));
-    // The injected fault ends the replication stream at its next append.
+    // The injected fault ends the replication stream at its next append. After a pause of the host, the leader appends
+    // nothing until a quorum has answered again.
     let leader = cluster.0[0].group().clone();
+    until("the leader's quorum", || leader.leader_term()).await;
+    cluster.0[follower].fault_injector.reject(MdmId(1));
     let name = format!("rejected-by-{follower}");
-    tokio::spawn(async move { leader.propose(domain(&name)).await });
+    tokio::spawn(async move {
+        while let Err(ProposeError::NotLeader { .. }) = leader.propose(domain(&name)).await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    });
     let has_evidence = || cluster.0[follower].group().leader().get().leader.is_none_or(|leader| leader.id != MdmId(1));
     until("evidence of the leader's death", || has_evidence().then_some(())).await;
 }
