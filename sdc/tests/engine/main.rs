@@ -283,6 +283,22 @@ async fn a_refused_token_renewal_does_not_delay_io() {
     assert_eq!(client.read(0, 4096).await.unwrap(), pattern(4096, 7));
 }
 
+/// The requests that follow a renewal on the connection still carry the old session's MAC.
+#[tokio::test]
+async fn writes_continue_in_the_old_session_during_a_renewal() {
+    let cluster = FakeCluster::start(1, 1).await;
+    let client = client(&cluster, timeouts());
+    client.write(0, pattern(4096, 0)).await.unwrap();
+    let auth = client.keeper.auth(VOLUME);
+    auth.request_newer(auth.version()).changed().await.unwrap();
+    for salt in 1..=2 {
+        let writes = (0..8).map(|block| client.write(block * BLOCK, pattern(4096, salt)));
+        futures::future::try_join_all(writes).await.unwrap();
+    }
+    assert!(cluster.shared().sessions > 1, "the session was renewed");
+    assert_eq!(client.read(7 * BLOCK, BLOCK).await.unwrap(), pattern(4096, 2));
+}
+
 #[tokio::test]
 async fn a_volume_that_is_no_longer_mapped_fails_at_once() {
     let cluster = FakeCluster::start(1, 1).await;

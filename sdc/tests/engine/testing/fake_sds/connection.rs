@@ -1,6 +1,8 @@
 //! One client connection to a fake SDS: asserts that each request is valid, and injects the configured faults.
 
 use std::collections::HashMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::abort;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -45,6 +47,8 @@ struct Session {
     generation: Generation,
     key: SessionKey,
     sequence: u64,
+    /// The session that this one renews, which stays open until the first request in this one.
+    replaces: Option<SessionId>,
 }
 
 /// Serves a connection to a fake SDS until the client closes it or an injected fault breaks it.
@@ -78,7 +82,9 @@ pub(super) async fn serve(stream: TcpStream, device: DeviceId, shared: Arc<Mutex
         let mut reader = FrameReader::new(from);
         let mut sessions = HashMap::new();
         while let Ok(Some(frame)) = reader.next().await {
-            if !request(&frame, device, &shared, &mut sessions, &answers) {
+            // A panic alone would look like a broken connection, and the client would retry.
+            let served = catch_unwind(AssertUnwindSafe(|| request(&frame, device, &shared, &mut sessions, &answers)));
+            if !served.unwrap_or_else(|_| abort()) {
                 return;
             }
         }
@@ -101,7 +107,10 @@ fn request(
     match frame.header.kind {
         FrameKind::Hello => {
             let hello: Hello = frame.message().unwrap();
-            assert_eq!(hello.device, device);
+            // Another test's client may dial a port that this fake has since been given.
+            if hello.device != device {
+                return false;
+            }
             let version = shared.lock().unwrap().protocol_version;
             let reply = HelloReply { version, incarnation: Incarnation(1) };
             let _ = answers.send(Answer::new(FrameKind::HelloReply, id, &reply, Bytes::new()));
@@ -159,12 +168,12 @@ fn open(
     shared.sessions += 1;
     shared.generations.insert((device, message.volume), message.generation);
     let nonce: [u8; 16] = shared.random.random();
-    let session = message.renews.unwrap_or(SessionId(shared.sessions as u32));
-    let sequence = sessions.get(&session).map_or(0, |session| session.sequence);
+    let session = SessionId(shared.sessions as u32);
     let key = key.session_key(&nonce, &message.generation, device);
     let volume = message.volume;
     let generation = message.generation;
-    sessions.insert(session, Session { volume, token: token.id, generation, key, sequence });
+    let replaces = message.renews;
+    sessions.insert(session, Session { volume, token: token.id, generation, key, sequence: 0, replaces });
     Ok(SessionOpened { session, nonce, log_time: LogTime(0) })
 }
 
@@ -186,12 +195,9 @@ fn io(
     let io = write
         .as_ref()
         .map_or_else(|| io_token::decode_unverified::<ReadRequest>(&frame.body).unwrap().io, |write| write.io);
-    let session = sessions.get_mut(&io.session).expect("a session of this connection");
-    assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
-    assert!(io.session_sequence > session.sequence, "sequences rise");
+    let generation = check_session(frame, &io, sessions);
+    let session = &sessions[&io.session];
     assert!(io.volume == session.volume && io.range_is_valid());
-    session.sequence = io.session_sequence;
-    let generation = session.generation;
     let token = session.token;
     // An allocation request has the same body as a read.
     let is_allocation = frame.header.kind == FrameKind::Allocation;
@@ -285,7 +291,11 @@ fn check_session(frame: &Frame, io: &IoHeader, sessions: &mut HashMap<SessionId,
     assert!(frame.has_valid_mac(&session.key), "the MAC is the session's");
     assert!(io.session_sequence > session.sequence, "sequences rise");
     session.sequence = io.session_sequence;
-    session.generation
+    let generation = session.generation;
+    if let Some(old) = session.replaces.take() {
+        sessions.remove(&old);
+    }
+    generation
 }
 
 fn zeros(frame: &Frame, device: DeviceId, shared: &mut Shared, sessions: &mut HashMap<SessionId, Session>) -> Answer {
