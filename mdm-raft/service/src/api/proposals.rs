@@ -90,9 +90,11 @@ impl Call {
     /// Proposes `command`, but returns as soon as an earlier attempt of it is applied. If a retry waited for its own
     /// log entry, a caller whose attempts are shorter than a commit would never get an answer.
     async fn propose_or_join(&self, command: &EncodedCommand) -> Result<Outcome, ProposeError> {
+        let started = std::time::Instant::now();
+        // The reply shows this MDM's state. A new or deposed leader may lack changes that were acknowledged already.
+        let is_current = || self.mdm.group().is_confirmed_since(started) && self.mdm.require_caught_up_leader().is_ok();
         let earlier = || {
-            let is_leader = command.client_id != 0 && self.mdm.group().leader().get().is_leader;
-            is_leader
+            (command.client_id != 0 && is_current())
                 .then(|| self.mdm.read_local(|state| state.sessions().outcome_of_retry(command).cloned()))
                 .flatten()
         };

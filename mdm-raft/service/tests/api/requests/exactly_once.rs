@@ -16,10 +16,10 @@ use pflex_common::net::{Dial as _, Endpoint, TlsContext};
 use pflex_proto::{
     grpc_error_status::{self, Reason},
     pb::{
-        ComponentKind, DrainRequest, ListEventsRequest, ListRequest, OpenClientRequest, RegisterRequest, RenameRequest,
-        RequestId, TransferLeaderRequest, Volume, admin_client::AdminClient, cluster_client::ClusterClient,
-        discovery_client::DiscoveryClient, insight_client::InsightClient, sessions_client::SessionsClient,
-        topology_client::TopologyClient,
+        ComponentKind, CreateDomainRequest, DrainRequest, ListEventsRequest, ListRequest, OpenClientRequest,
+        RegisterRequest, RenameRequest, RequestId, TransferLeaderRequest, Volume, admin_client::AdminClient,
+        cluster_client::ClusterClient, discovery_client::DiscoveryClient, insight_client::InsightClient,
+        sessions_client::SessionsClient, topology_client::TopologyClient,
     },
 };
 use rand::{Rng, RngExt as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
@@ -288,6 +288,31 @@ async fn no_command_is_lost_or_applied_twice_under_retries() {
     let mut after: Vec<String> = volumes(&cluster).await.into_iter().map(|volume| volume.name).collect();
     after.sort();
     assert_eq!(after, names, "nothing was done in an expired session");
+    cluster.stop().await;
+}
+
+/// Its successor may have acknowledged later requests, which the reply would lack.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_that_was_just_cut_off_answers_no_retry_from_its_own_state() {
+    let cluster = Cluster::start(3).await;
+    let request = Some(RequestId { client_id: open_session(&cluster, "c".into()).await, sequence: 1, low_water: 1 });
+    let message = || CreateDomainRequest { request, name: "new".into(), if_not_exists: false };
+    let create = |connection| async move { AdminClient::new(connection).create_domain(message()).await };
+    let first = cluster.client.read(TIMEOUT, create).await.unwrap();
+    let at = cluster.index_of(cluster.status().await.leader);
+    let (api, faults) = {
+        let members = cluster.members.lock().unwrap();
+        (members[at].api(), members[at].fault_injector.clone())
+    };
+
+    faults.partition();
+    let mut cut_off = AdminClient::new(api.channel(&TlsContext::plaintext()));
+    let refusal = cut_off.create_domain(message()).await.unwrap_err();
+    let reason = grpc_error_status::reason(&refusal);
+    assert!(matches!(reason, Some(Reason::NotLeader | Reason::UnknownOutcome | Reason::NoQuorum)), "{refusal}");
+
+    faults.heal();
+    assert_eq!(cluster.client.read(TIMEOUT, create).await.unwrap().id, first.id);
     cluster.stop().await;
 }
 

@@ -16,7 +16,16 @@ fn delay_syncs(cluster: &Cluster, delay: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_is_answered_when_its_first_attempt_commits() {
-    let cluster = Cluster::start(1).await;
+    create_with_short_attempts(Cluster::start(1).await).await;
+}
+
+/// The leader first has to hear from a follower, whose disk is slow too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quorum_answers_a_retry_when_its_first_attempt_commits() {
+    create_with_short_attempts(Cluster::start(3).await).await;
+}
+
+async fn create_with_short_attempts(cluster: Cluster) {
     // The attempts of a write grow to four times the first, so none outlasts a commit.
     let timeouts = CallTimeouts { attempt: Duration::from_millis(50), ..TIMEOUT };
     delay_syncs(&cluster, timeouts.attempt * 8);
