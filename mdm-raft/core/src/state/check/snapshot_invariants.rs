@@ -141,6 +141,7 @@ impl feature::Invariants {
     /// Checks that the current command did not change the data that any volume sees. New layers are allowed, because
     /// they are empty.
     pub(super) fn check_layers_step(&self) -> Result<(), String> {
+        let former: BTreeMap<_, _> = self.volumes.changes().map(|(id, before, _)| (id, before)).collect();
         for (id, before, now) in self.trees.changes() {
             let Some(now) = now else { continue };
             let first = Tree::new();
@@ -171,22 +172,27 @@ impl feature::Invariants {
                     "volume tree {id} revived the released layer {layer}"
                 );
             }
+            let has_same_layers = *before == now.layers;
             for volume in self.snapshots().volumes_of_tree(id).filter(|_| !is_reported) {
-                let was = self.volumes.changes().find(|(changed, ..)| *changed == volume.id);
+                let was = former.get(&volume.id).copied();
                 // A standby volume advances to each new recovery point.
-                if was.is_some_and(|(_, before, _)| before.is_some_and(Volume::is_standby)) {
+                if was.flatten().is_some_and(Volume::is_standby) {
                     continue;
                 }
-                let Some(head) = was.map_or(Some(volume.head), |(_, before, _)| before.map(|before| before.head))
-                else {
-                    continue;
-                };
+                let Some(head) = was.unwrap_or(Some(volume)).map(|before| before.head) else { continue };
                 let head = self
                     .restored_from(volume.id)
                     .or_else(|| self.restored_in_place(volume))
                     .map_or(head, |snapshot| snapshot.head);
+                // Comparing each layer for each volume of a full tree would stall the MDM of a test.
+                if has_same_layers && head == volume.head {
+                    continue;
+                }
                 let was = before.view(head);
                 let is = now.layers.view(volume.head);
+                if was == is {
+                    continue;
+                }
                 let sees = |layer: &&LayerId| was.sees(**layer, ByteOffset(0)) != is.sees(**layer, ByteOffset(0));
                 let other = known.iter().find(sees);
                 hold!(

@@ -35,6 +35,12 @@ use crate::{
 /// target, backup job and replication.
 const INTERNAL_LAYERS: usize = 64;
 
+/// Returns the limit for a user's layer on top of `depth` others. The allowance for internal snapshots takes a scan of
+/// the tree, which a large group cannot afford for each volume, so it is added only where it matters.
+fn user_depth_limit(state: &State, volume: &Volume, depth: usize) -> usize {
+    if depth < MAX_CHAIN_LENGTH { MAX_CHAIN_LENGTH } else { state.snapshots().max_user_depth(volume) }
+}
+
 /// Staged changes to volume trees, committed only if the command is accepted.
 #[derive(Default)]
 pub(crate) struct StagedTrees(BTreeMap<VtreeId, VolumeTree>);
@@ -50,7 +56,8 @@ impl StagedTrees {
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, over));
-        let added = tree.layers.add_layer_within(below, state.snapshots().max_user_depth(volume));
+        let max_depth = user_depth_limit(state, volume, tree.layers.depth(below));
+        let added = tree.layers.add_layer_within(below, max_depth);
         added.map_err(|why| state.volumes().unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
 
@@ -78,8 +85,9 @@ impl StagedTrees {
         is_for_user: bool,
         over: Option<BarrierId>,
     ) -> Result<LayerId, CommandRejection> {
-        let max_depth = if is_for_user { state.snapshots().max_user_depth(volume) } else { 2 * MAX_CHAIN_LENGTH };
         let tree = self.0.entry(volume.vtree).or_insert_with(|| state.snapshots().working_tree(volume, over));
+        let depth = tree.layers.depth(volume.head);
+        let max_depth = if is_for_user { user_depth_limit(state, volume, depth) } else { 2 * MAX_CHAIN_LENGTH };
         let added = tree.layers.add_layer_within(volume.head, max_depth);
         added.map_err(|why| state.volumes().unless_flattening(volume.vtree, tree_is_full(volume, why)))
     }
